@@ -221,7 +221,7 @@ groups:
         for: 5m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.job }}: no runner offers {{ $labels.saga }} version {{ $labels.version }}, which has unfinished runs"
+          summary: "{{ $labels.job }}: no worker offers {{ $labels.saga }} version {{ $labels.version }}, which has unfinished runs"
           action: "Start a process that declares this version and runs sagas."
           runbook: docs/operations/runbooks.md#durable-sagas-do-not-finish
 

@@ -24,7 +24,7 @@ CONTENTS = {
     "quorate_results": "the results of the actions of durable sagas",
     "quorate_undo": "the undo records of unfinished transactions",
 }
-"""The tables of transactions, and what is lost with each. A table with a description has a witness (transactions/sql/witnesses.py)."""
+"""The tables of transactions, and what is lost with each. A table with a description has a witness (sql/witnesses.py)."""
 LOCK_TABLES = ("quorate_locks", "quorate_lock_tokens", "quorate_runs")
 """The tables of `SqlBackend`."""
 TABLES = {*CONTENTS, *(f"{table}_witness" for table, contents in CONTENTS.items() if contents), *LOCK_TABLES}

@@ -10,25 +10,33 @@ async with coordinator, coordinator.begin(timeout=10):
 
 docs/guides/transactions/overview.md describes the transaction modes and how to choose between them.
 
-The `coordinator` and `topics/broker` packages run in the nodes. The other packages run in the application, and both sides share the
-top-level modules. The public names are listed in __init__.pyi. They are imported on first use, so that a node does not load any database
-driver.
+`node` runs in the nodes and `application` in the application, and both build on `model`. The names are imported on first use, so that a
+node loads no database driver.
 """
 
 lazy from quorate.sql_tables import alembic_filter as alembic_filter
-lazy from quorate.transactions.actions.actions import branch_key as branch_key
-lazy from quorate.transactions.actions.writes import allow_writes as allow_writes
-lazy from quorate.transactions.api.coordinator_client import Coordinator as Coordinator
-lazy from quorate.transactions.api.declared_database import Database as Database
-lazy from quorate.transactions.client.asgi import TransactionMiddleware as TransactionMiddleware
-lazy from quorate.transactions.client.current import detached as detached
-lazy from quorate.transactions.client.events import TransactionEvent as TransactionEvent
-lazy from quorate.transactions.client.joining import JoinedTransaction as JoinedTransaction
-lazy from quorate.transactions.client.keys import Keys as Keys
-lazy from quorate.transactions.client.status import BranchStatus as BranchStatus, TransactionStatus as TransactionStatus
-lazy from quorate.transactions.client.transaction import Transaction as Transaction
-lazy from quorate.transactions.client.write_rights import WriteOutsideAction as WriteOutsideAction
-lazy from quorate.transactions.errors import (
+lazy from quorate.transactions.application.actions.actions import branch_key as branch_key
+lazy from quorate.transactions.application.actions.writes import allow_writes as allow_writes
+lazy from quorate.transactions.application.api.coordinator import Coordinator as Coordinator
+lazy from quorate.transactions.application.api.database import Database as Database
+lazy from quorate.transactions.application.core.asgi import TransactionMiddleware as TransactionMiddleware
+lazy from quorate.transactions.application.core.current import detached as detached
+lazy from quorate.transactions.application.core.events import TransactionEvent as TransactionEvent
+lazy from quorate.transactions.application.core.joining import JoinedTransaction as JoinedTransaction
+lazy from quorate.transactions.application.core.keys import Keys as Keys
+lazy from quorate.transactions.application.core.status import BranchStatus as BranchStatus, TransactionStatus as TransactionStatus
+lazy from quorate.transactions.application.core.transaction import Transaction as Transaction
+lazy from quorate.transactions.application.core.write_rights import WriteOutsideAction as WriteOutsideAction
+lazy from quorate.transactions.application.outbox.jetstream import JetStream as JetStream
+lazy from quorate.transactions.application.outbox.kafka import Kafka as Kafka
+lazy from quorate.transactions.application.outbox.message import MessageRejected as MessageRejected, OutboxMessage as OutboxMessage
+lazy from quorate.transactions.application.outbox.outbox import Outbox as Outbox
+lazy from quorate.transactions.application.outbox.publisher import Publisher as Publisher
+lazy from quorate.transactions.application.outbox.rabbitmq import RabbitMQ as RabbitMQ
+lazy from quorate.transactions.application.outbox.redis_streams import RedisStreams as RedisStreams
+lazy from quorate.transactions.application.sagas.api import Saga as Saga, SagaContext as SagaContext, SagaRun as SagaRun
+lazy from quorate.transactions.application.topics.topics import TopicMessage as TopicMessage
+lazy from quorate.transactions.model.errors import (
     Closed as Closed,
     DuplicateTransaction as DuplicateTransaction,
     InDoubt as InDoubt,
@@ -42,15 +50,6 @@ lazy from quorate.transactions.errors import (
     StepFailed as StepFailed,
     UnknownRun as UnknownRun,
 )
-lazy from quorate.transactions.outbox.jetstream import JetStream as JetStream
-lazy from quorate.transactions.outbox.kafka import Kafka as Kafka
-lazy from quorate.transactions.outbox.message import MessageRejected as MessageRejected, OutboxMessage as OutboxMessage
-lazy from quorate.transactions.outbox.outbox import Outbox as Outbox
-lazy from quorate.transactions.outbox.publisher import Publisher as Publisher
-lazy from quorate.transactions.outbox.rabbitmq import RabbitMQ as RabbitMQ
-lazy from quorate.transactions.outbox.redis_streams import RedisStreams as RedisStreams
-lazy from quorate.transactions.sagas.api import Saga as Saga, SagaContext as SagaContext, SagaRun as SagaRun
-lazy from quorate.transactions.sagas.status import SagaStatus as SagaStatus, SagaStepStatus as SagaStepStatus
-lazy from quorate.transactions.topics.client.topics import TopicMessage as TopicMessage
+lazy from quorate.transactions.model.sagas.status import SagaStatus as SagaStatus, SagaStepStatus as SagaStepStatus
 
 globals()["__all__"] = [name for name in dir() if not name.startswith("_")]  # Type checkers read the imports instead.

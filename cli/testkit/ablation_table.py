@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from quorate.cli import output
 from quorate.cli.exits import Exit, ExitWith, UsageError
 from quorate.cli.output import Column, Json, progress
-from quorate.testkit.engine_simulator.ablations import SEEDS_MAX, Row, rows_of
+from quorate.testkit.engine_simulator.ablations import SEEDS_MAX, AblationRow, rows_of
 from quorate.testkit.engine_simulator.campaign import Result
 from quorate.text import counted
 
@@ -20,21 +20,21 @@ COLUMNS = (Column("safeguard"), Column("removed"), Column("source"), Column("see
 class RowResult:
     """The result of testing an engine with one safeguard removed."""
 
-    row: Row
+    row: AblationRow
     tried: int
     """The number of seeds that were run."""
     result: Result | None
     """The run that violated an invariant, or None if every run passed."""
 
 
-def rows(engine: str) -> tuple[Row, ...]:
+def rows(engine: str) -> tuple[AblationRow, ...]:
     found = rows_of(engine)
     if not found:
         raise UsageError(f"there is no ablation table for {engine} yet")
     return found
 
 
-def detect(row: Row, seeds_max: int) -> RowResult:
+def detect(row: AblationRow, seeds_max: int) -> RowResult:
     """Removes the safeguard that `row` names, and searches for a seed whose run violates an invariant. If `row.seed` is set, that seed is
     tried first.
     """

@@ -15,7 +15,7 @@ from quorate.inputs.values import split_list
 if TYPE_CHECKING:
     from quorate.testkit.comparison.live import Plan
     from quorate.testkit.comparison.results import Results
-    from quorate.testkit.comparison.simulated import Effort, Step
+    from quorate.testkit.comparison.simulated import Effort, Trial
 
 SEEDS = 100
 SEEDS_QUICK = 15
@@ -218,7 +218,7 @@ def _transactions(plan: "Plan") -> "Results":
     return results
 
 
-def _simulate(work: "list[Step]", workers: int | None, results: "Results") -> None:
+def _simulate(work: "list[Trial]", workers: int | None, results: "Results") -> None:
     from quorate.testkit.comparison.simulated import simulate
 
     with progress(sum(step.weight for step in work), silent=False) as show:

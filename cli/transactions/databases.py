@@ -21,8 +21,8 @@ from quorate.text import counted
 
 if TYPE_CHECKING:
     from quorate.cluster.client import Client
-    from quorate.transactions.doctor import Finding
-    from quorate.transactions.outbox.administration import OutboxStatus
+    from quorate.transactions.application.doctor import Finding
+    from quorate.transactions.application.outbox.administration import OutboxStatus
 
 LETTERS_MAX = 500
 """The maximum number of dead letter IDs that one command accepts."""
@@ -77,8 +77,8 @@ def doctor(
     - `quorate transactions doctor --database bank=file:/run/secrets/bank --finish-orphans`
     """
     from quorate.cli.transactions.listing import printable
-    from quorate.transactions.administration import Administration
-    from quorate.transactions.doctor import examine
+    from quorate.transactions.application.doctor import examine
+    from quorate.transactions.model.administration import Administration
 
     addresses = _addresses(invocation, databases)
     if finish_orphans and mode is not _Mode.XA:
@@ -117,8 +117,8 @@ def work(invocation: Invocation, databases: DatabasesOption) -> None:
     """
     import asyncio
 
-    import quorate.transactions.sql  # noqa: F401  # A missing extra is reported without waiting for a cluster.
-    from quorate.transactions.api.coordinator_client import Coordinator
+    import quorate.transactions.application.sql  # noqa: F401  # A missing extra is reported without waiting for a cluster.
+    from quorate.transactions.application.api.coordinator import Coordinator
 
     addresses = _addresses(invocation, databases)
 
@@ -164,7 +164,7 @@ def explain(
 
     from quorate.cli.transactions.listing import printable
     from quorate.errors import BadRequest
-    from quorate.transactions.at.explanation import explain_statement
+    from quorate.transactions.application.at.explanation import explain_statement
 
     address = read_url(invocation.environment, database, option="--database", what="the database")
     logging.getLogger("sqlglot").setLevel(logging.ERROR)  # The warnings of sqlglot echo the statement, including any control characters.
@@ -217,8 +217,8 @@ def outbox(
     import asyncio
 
     from quorate.cli.transactions.listing import show_outboxes
-    from quorate.transactions.outbox.administration import OutboxAdministration
-    from quorate.transactions.sql.connections import Connections
+    from quorate.transactions.application.outbox.administration import OutboxAdministration
+    from quorate.transactions.application.sql.connections import Connections
 
     addresses = _addresses(invocation, databases)
     if retry and drop:

@@ -10,12 +10,19 @@ from typing import TYPE_CHECKING, NamedTuple
 from quorate.cli import output
 from quorate.cli.output import Column
 from quorate.text import visible
-from quorate.transactions.records import BranchState, Mode, State
-from quorate.transactions.status_report import BRANCH_STATES, REASSIGNMENT_ADVICE, STATES, StatusReport, UnfinishedTransaction, participant
+from quorate.transactions.model.records import BranchState, Mode, State
+from quorate.transactions.model.status_report import (
+    BRANCH_STATES,
+    REASSIGNMENT_ADVICE,
+    STATES,
+    StatusReport,
+    UnfinishedTransaction,
+    participant,
+)
 from quorate.units import format_duration
 
 if TYPE_CHECKING:
-    from quorate.transactions.outbox.administration import OutboxStatus
+    from quorate.transactions.application.outbox.administration import OutboxStatus
 
 
 def printable(text: str) -> str:

@@ -16,8 +16,8 @@ from quorate.text import counted
 from quorate.units import format_duration, parse_duration
 
 if TYPE_CHECKING:
-    from quorate.transactions.topics.client.administration import TopicsAdministration, TopicsStatus
-    from quorate.transactions.topics.records import FailedMessage
+    from quorate.transactions.application.topics.administration import TopicsAdministration, TopicsStatus
+    from quorate.transactions.model.topics.records import FailedMessage
 
 PERIOD_YEARS_MAX = 3_000
 """The longest duration that --for and --since accept. It is large enough for `999999d`, which users write to mean "forever"."""
@@ -222,7 +222,7 @@ def forget(
 def _with_topics[T](invocation: Invocation, work: "Callable[[TopicsAdministration], Awaitable[T]]") -> T:
     from secrets import token_hex
 
-    from quorate.transactions.topics.client.administration import TopicsAdministration
+    from quorate.transactions.application.topics.administration import TopicsAdministration
 
     return with_coordinator(invocation, lambda client: work(TopicsAdministration(client, "", token_hex)))
 
@@ -290,7 +290,7 @@ def _as_json(found: "TopicsStatus") -> dict[str, output.Json]:
 
 def _body_repr(letter: "FailedMessage") -> str:
     """Returns the `repr` of the decoded message body. If the body cannot be decoded, returns the `repr` of the stored bytes."""
-    from quorate.transactions.topics.client.topics import UndecodableBody, decode_body
+    from quorate.transactions.application.topics.topics import UndecodableBody, decode_body
 
     try:
         return repr(decode_body(letter.message.body))

@@ -7,14 +7,14 @@ from quorate.cli import output
 from quorate.cli.output import Column
 from quorate.cli.transactions.listing import elapsed, local_time, printable
 from quorate.clock import unix_ms
-from quorate.transactions.sagas.records import Run
-from quorate.transactions.sagas.report import condition, reason_of, waits_for
-from quorate.transactions.sagas.status import SagaSummary, outcome_of, status_of
+from quorate.transactions.model.sagas.records import Run
+from quorate.transactions.model.sagas.report import condition, reason_of, waits_for
+from quorate.transactions.model.sagas.status import SagaSummary, outcome_of, status_of
 
 
 def show_runs(summaries: Sequence[SagaSummary], runs: Sequence[Run]) -> None:
     if summaries:
-        numbers = (Column(title, number=True) for title in ("VERSION", "UNFINISHED", "WAITING", "STUCK", "FAILING", "RUNNERS"))
+        numbers = (Column(title, number=True) for title in ("VERSION", "UNFINISHED", "WAITING", "STUCK", "FAILING", "WORKERS"))
         output.table([Column("SAGA"), *numbers], list(map(_summary_row, summaries)))
         output.line()
     if runs:
@@ -22,13 +22,13 @@ def show_runs(summaries: Sequence[SagaSummary], runs: Sequence[Run]) -> None:
         output.table(columns, list(map(_run_row, runs)))
     for each in summaries:
         if each.ownerless_count:
-            output.error_line(f"warning: no connected runner offers version {each.version} of {each.name}, so its runs cannot continue")
+            output.error_line(f"warning: no connected worker offers version {each.version} of {each.name}, so its runs cannot continue")
         if each.stalled_count:
             output.error_line(f"warning: a step of {each.name} has not returned for ten minutes; `--state running` lists the candidates")
 
 
 def _summary_row(each: SagaSummary) -> list[str]:
-    counts = each.run_count, each.counts.get("waiting", 0), each.stuck_count, each.failing_count, each.runner_count
+    counts = each.run_count, each.counts.get("waiting", 0), each.stuck_count, each.failing_count, each.worker_count
     return [each.name, str(each.version), *("unknown" if count is None else f"{count:,}" for count in counts)]
 
 

@@ -17,8 +17,8 @@ from quorate.errors import QuorateError
 from quorate.text import counted
 
 if TYPE_CHECKING:
-    from quorate.transactions.sagas.log import SagaLog
-    from quorate.transactions.sagas.records import Run
+    from quorate.transactions.model.sagas.log import SagaLog
+    from quorate.transactions.model.sagas.records import Run
 
 
 RETRIES_AT_ONCE = 100
@@ -26,7 +26,7 @@ RETRIES_AT_ONCE = 100
 
 HELP = """Show and manage the runs of durable sagas.
 
-Without a subcommand, this counts the unfinished runs and the connected runners of each version, and then lists the runs, stuck and failing
+Without a subcommand, this counts the unfinished runs and the connected workers of each version, and then lists the runs, stuck and failing
 ones first. A version can be removed once it has no unfinished runs and no process starts any.
 
 Examples:
@@ -54,8 +54,8 @@ def sagas(
     limit: Annotated[int, typer.Option("--limit", metavar="N", min=0, max=1_000_000, help="The maximum number of runs to list.")] = 100,
 ) -> None:
     from quorate.cli.transactions.saga_listing import show_runs
-    from quorate.transactions.sagas.report import UNFINISHED, URGENT, as_json, select_runs
-    from quorate.transactions.sagas.status import SagaSummary
+    from quorate.transactions.model.sagas.report import UNFINISHED, URGENT, as_json, select_runs
+    from quorate.transactions.model.sagas.status import SagaSummary
 
     prefix, selections = _key_prefix(saga), (state.value,) if state else (*URGENT, UNFINISHED)
 
@@ -87,7 +87,7 @@ def show(invocation: Invocation, run: RunArgument) -> None:
     - `quorate sagas show shop/checkout/order-7`
     """
     from quorate.cli.transactions.saga_listing import show_run
-    from quorate.transactions.sagas.report import as_json
+    from quorate.transactions.model.sagas.report import as_json
 
     found = _with_log(invocation, lambda log: log.get(run), run)
     if invocation.json:
@@ -114,7 +114,7 @@ def signal(
     - `quorate sagas signal shop/checkout/order-7 approved`
     - `quorate sagas signal shop/checkout/order-7 paid '{"receipt": "r-1"}'`
     """
-    from quorate.transactions.sagas.values import send_signal, signal_command
+    from quorate.transactions.application.sagas.values import send_signal, signal_command
 
     try:
         parsed = json.loads(value)
@@ -140,7 +140,7 @@ def cancel(
 
     - `quorate sagas cancel shop/checkout/order-7 --reason "the customer called"`
     """
-    from quorate.transactions.sagas.commands import Intervention
+    from quorate.transactions.model.sagas.commands import Intervention
 
     _with_log(invocation, lambda log: log.intervene(run, Intervention.CANCEL, reason), run)
     invocation.report({"run": run, "cancelled": True}, f"run {run} is cancelled")
@@ -165,7 +165,7 @@ def retry(
     - `quorate sagas retry shop/checkout/order-7`
     - `quorate sagas retry --all --saga shop/checkout --version 2`
     """
-    from quorate.transactions.sagas.report import URGENT, select_runs
+    from quorate.transactions.model.sagas.report import URGENT, select_runs
 
     if every == (run is not None) or (not every and (saga, version, state) != (None, None, None)):
         raise UsageError("pass either a run, or --all with any of --saga, --version and --state")
@@ -187,9 +187,9 @@ def retry(
 async def _retry(log: "SagaLog", runs: "list[Run]") -> int:
     import asyncio
 
-    from quorate.transactions.sagas.commands import Intervention
-    from quorate.transactions.sagas.records import RunState
-    from quorate.transactions.sagas.report import reason_of
+    from quorate.transactions.model.sagas.commands import Intervention
+    from quorate.transactions.model.sagas.records import RunState
+    from quorate.transactions.model.sagas.report import reason_of
 
     gids = [run.gid for run in runs if run.state == RunState.STUCK or (run.state < RunState.STUCK and reason_of(run))]
     for start in range(0, len(gids), RETRIES_AT_ONCE):
@@ -220,7 +220,7 @@ def resolve(
     - `quorate sagas resolve shop/checkout/order-7 --reason "shipped by hand"`
     - `quorate sagas resolve shop/receipt/order-7 --force --reason "the address does not exist"`
     """
-    from quorate.transactions.sagas.commands import Intervention
+    from quorate.transactions.model.sagas.commands import Intervention
 
     _with_log(invocation, lambda log: log.intervene(run, Intervention.FORCE if force else Intervention.RESOLVE, reason), run)
     invocation.report({"run": run, "resolved": True}, f"run {run} is resolved, and its outcome is mixed")
@@ -246,7 +246,7 @@ def forget(
 
     - `quorate sagas forget --older-than 1h --saga shop/checkout`
     """
-    from quorate.transactions.sagas.commands import ForgetRuns
+    from quorate.transactions.model.sagas.commands import ForgetRuns
 
     command = ForgetRuns(_key_prefix(saga), round(older_than * 1000))
     count = _with_log(invocation, lambda log: log.write(command)).run_count
@@ -254,9 +254,9 @@ def forget(
 
 
 def _with_log[T](invocation: Invocation, work: "Callable[[SagaLog], Awaitable[T]]", run: str | None = None) -> T:
-    from quorate.transactions.log import CoordinatorLog
-    from quorate.transactions.records import is_gid
-    from quorate.transactions.sagas.log import SagaLog
+    from quorate.transactions.model.log import CoordinatorLog
+    from quorate.transactions.model.records import is_gid
+    from quorate.transactions.model.sagas.log import SagaLog
 
     if run is not None and not (is_gid(run) or (run.count("/") >= 2 and run.isprintable())):
         raise UsageError(f"RUN must be `service/name/id` or a transaction id, got {run!r:.200}; `quorate sagas` lists the runs")

@@ -15,10 +15,10 @@ from quorate.cli.transactions.messages import messages_app
 from quorate.cli.transactions.run.command import run
 
 if TYPE_CHECKING:
-    from quorate.transactions.administration import Administration
-    from quorate.transactions.errors import Outcome
-    from quorate.transactions.sagas.records import Run
-    from quorate.transactions.status_report import PendingBranch, StatusReport
+    from quorate.transactions.model.administration import Administration
+    from quorate.transactions.model.errors import Outcome
+    from quorate.transactions.model.sagas.records import Run
+    from quorate.transactions.model.status_report import PendingBranch, StatusReport
 
 
 LIMIT = 100
@@ -77,9 +77,9 @@ def show(invocation: Invocation, gid: GidArgument) -> None:
     - `quorate transactions show 019b4c2a7f003fa9c81d5e6b7a0912cd`
     """
     from quorate.cli.transactions.listing import printable, show_advice, show_one
-    from quorate.transactions.errors import Outcome
-    from quorate.transactions.sagas.records import RunState
-    from quorate.transactions.sagas.report import as_json
+    from quorate.transactions.model.errors import Outcome
+    from quorate.transactions.model.sagas.records import RunState
+    from quorate.transactions.model.sagas.report import as_json
 
     _check(gid)
 
@@ -285,9 +285,9 @@ def rollback(
     """
     from quorate.cli.transactions.listing import printable
     from quorate.errors import Refused
-    from quorate.transactions.administration import UNDO_WAIT_S
-    from quorate.transactions.encoding import ResultTag
-    from quorate.transactions.errors import Outcome
+    from quorate.transactions.model.administration import UNDO_WAIT_S
+    from quorate.transactions.model.encoding import ResultTag
+    from quorate.transactions.model.errors import Outcome
 
     _check(gid)
 
@@ -317,7 +317,7 @@ def rollback(
 
 def _require_followed(invocation: Invocation, gid: str, outcome: "Outcome") -> None:
     """Fails the command unless every branch has followed the decision, or does so shortly."""
-    from quorate.transactions.errors import Outcome
+    from quorate.transactions.model.errors import Outcome
 
     if outcome is Outcome.MIXED:
         raise ExitWith(Exit.UNCERTAIN)
@@ -358,7 +358,7 @@ def resolve(
     - `quorate transactions resolve 019b4c2a7f003fa9c81d5e6b7a0912cd bank rolled-back --reason "restored from yesterday's backup"`
     """
     from quorate.cli.transactions.listing import printable
-    from quorate.transactions.records import RESOLUTIONS, State
+    from quorate.transactions.model.records import RESOLUTIONS, State
 
     if (state := {"committed": State.COMMITTED, "rolled-back": State.ROLLED_BACK}.get(outcome)) is None:
         raise UsageError(f"the outcome must be `committed` or `rolled-back`, got {outcome!r}")
@@ -390,19 +390,19 @@ transactions_app.add_typer(messages_app, name="messages")
 
 
 def _with_log[T](invocation: Invocation, work: "Callable[[Administration], Awaitable[T]]") -> T:
-    from quorate.transactions.administration import Administration
+    from quorate.transactions.model.administration import Administration
 
     return with_coordinator(invocation, lambda client: work(Administration(client)))
 
 
 def _run_advice(saga_run: "Run") -> str:
-    from quorate.transactions.sagas.report import condition
+    from quorate.transactions.model.sagas.report import condition
 
     return f"this is a run of a durable saga in the state `{condition(saga_run)}`; see `quorate sagas show {saga_run.gid}`"
 
 
 def _check(gid: str) -> None:
-    from quorate.transactions.records import GID_LENGTH, is_gid
+    from quorate.transactions.model.records import GID_LENGTH, is_gid
 
     if not is_gid(gid):
         raise UsageError(f"GID must be {GID_LENGTH} hexadecimal digits, got {gid!r}; `quorate transactions` lists the transaction ids")

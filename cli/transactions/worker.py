@@ -24,7 +24,7 @@ from quorate.errors import QuorateError
 
 if TYPE_CHECKING:
     from quorate.sync.transactions.coordinator import Coordinator as SyncCoordinator
-    from quorate.transactions.api.coordinator_client import Coordinator
+    from quorate.transactions.application.api.coordinator import Coordinator
 
 BACKOFF_S = Backoff(0.5, 5.0)
 """The delays between attempts to reach the cluster."""
@@ -85,7 +85,7 @@ class _Worker:
 
     def run(self, target: str) -> None:
         from quorate.sync.transactions.coordinator import Coordinator as SyncCoordinator
-        from quorate.transactions.api.coordinator_client import Coordinator
+        from quorate.transactions.application.api.coordinator import Coordinator
 
         found = _load(target)
         self._interrupt = lambda: None

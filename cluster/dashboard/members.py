@@ -22,7 +22,7 @@ from quorate.errors import QuorateError, Unavailable
 from quorate.protocols.core import Member
 from quorate.tasks import cancel_all
 
-Call = Callable[[str], Awaitable[object]]
+Requester = Callable[[str], Awaitable[object]]
 """Calls a method without parameters on one member."""
 CALL_TIMEOUT_S = STATUS_TIMEOUT_S + PROXY_TIMEOUT_S
 
@@ -55,16 +55,16 @@ async def query_members(node: HostingNode, members: Iterable[Member]) -> tuple[V
     return View([views[name] for name in sorted(views)], is_local=False), activities
 
 
-def _ways(node: HostingNode, member: Member | MemberStatus, connections: ExitStack) -> Iterator[Awaitable[Call]]:
+def _ways(node: HostingNode, member: Member | MemberStatus, connections: ExitStack) -> Iterator[Awaitable[Requester]]:
     """Yields the attempts to connect to a member, best first."""
 
-    async def through(tunnel: Callable[[asyncio.Protocol], Awaitable[None]]) -> Call:
+    async def through(tunnel: Callable[[asyncio.Protocol], Awaitable[None]]) -> Requester:
         connection = Connection(on_notification=lambda *_: None, on_closed=lambda *_: None)
         connections.callback(connection.abort, "the dashboard has finished its queries")
         await tunnel(connection)
         return lambda method: asyncio.wait_for(connection.call(method, (), 0), CALL_TIMEOUT_S)
 
-    async def at_client_address() -> Call:
+    async def at_client_address() -> Requester:
         async def call(method: str, timeout_s: float = CALL_TIMEOUT_S) -> object:
             return await asyncio.to_thread(probe.call, member.client_address, method, timeout_s=timeout_s, credentials=node.credentials)
 
@@ -78,9 +78,9 @@ def _ways(node: HostingNode, member: Member | MemberStatus, connections: ExitSta
     yield at_client_address()
 
 
-async def _first_to_connect(ways: Iterator[Awaitable[Call]]) -> Call:
+async def _first_to_connect(ways: Iterator[Awaitable[Requester]]) -> Requester:
     """Starts the next attempt whenever one fails or is slow. Returns the first success, or raises the error of the first attempt."""
-    attempts: list[asyncio.Task[Call]] = []
+    attempts: list[asyncio.Task[Requester]] = []
     try:
         while True:
             if (way := next(ways, None)) is not None:

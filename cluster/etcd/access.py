@@ -18,7 +18,7 @@ from msgpack import packb
 from quorate.cluster.client.access import call_all_nodes
 from quorate.cluster.client.client import Client
 from quorate.cluster.etcd import status
-from quorate.cluster.etcd.calls import Call, Peer
+from quorate.cluster.etcd.calls import EtcdCall, Peer
 from quorate.cluster.etcd.status import RpcError
 from quorate.cluster.node.services import HostingNode
 from quorate.cluster.replicated_log import ACCESS_GROUP
@@ -74,7 +74,7 @@ class Guard:
         """Records a JSON request that was refused because of its Host or Origin header."""
         self._control.audit.refused(Request("", peer_name(peer.transport), _audited("HTTP")), reason)
 
-    def identify(self, call: Call) -> None:
+    def identify(self, call: EtcdCall) -> None:
         """Sets `call.caller`. Raises an RpcError or a QuorateError if the call has no valid user, or the user has too many connections."""
         headers, method = call.headers, call.method.name
         token = headers.get(b"token") or headers.get(b"authorization", b"")
@@ -84,7 +84,7 @@ class Guard:
             user.bind(method)
         call.caller = _Caller(user, method)
 
-    async def authenticate(self, call: Call, name: str, password: str) -> str:
+    async def authenticate(self, call: EtcdCall, name: str, password: str) -> str:
         """Returns a token that every node accepts. `password` can also be one of the user's own tokens, because many etcd clients have no
         other way to send one.
         """
@@ -292,7 +292,7 @@ class _Caller:
         return self._user.may_read(group, start, end)
 
 
-def user_of(call: Call) -> str:
+def user_of(call: EtcdCall) -> str:
     return call.caller._user.login.user if isinstance(call.caller, _Caller) else ""
 
 

@@ -9,7 +9,7 @@ from typing import Final
 
 from quorate.cluster.etcd import status
 from quorate.cluster.etcd.access import Guard
-from quorate.cluster.etcd.calls import WAITING_METHODS, Call, Page
+from quorate.cluster.etcd.calls import WAITING_METHODS, EtcdCall, Page
 from quorate.cluster.etcd.group import Group
 from quorate.cluster.etcd.keys import Keys
 from quorate.cluster.etcd.leases import Leases
@@ -38,7 +38,7 @@ from quorate.errors import QuorateError, Unavailable
 from quorate.logs import logger
 from quorate.tasks import BackgroundTasks
 
-Handler = Callable[[Call, Message], Work | None]
+Handler = Callable[[EtcdCall, Message], Work | None]
 """A function that serves a call. It ends the call, raises an exception, or returns a coroutine that does one of the two."""
 
 CHECK_S: Final = 0.25
@@ -91,7 +91,7 @@ class EtcdApi:
         self._handlers: Mapping[str, Handler] = {}
         self._call_counts = dict.fromkeys(METHODS | HEALTH_METHODS, 0)
         self.handled_counts: defaultdict[tuple[str, Code], int] = defaultdict(int)
-        self._streams: dict[Call, None] = {}
+        self._streams: dict[EtcdCall, None] = {}
         """The calls that can last indefinitely. Ended calls are removed at the next check."""
         self._has_streams = asyncio.Event()
         self._tasks.start(self._keep_checking())
@@ -154,7 +154,7 @@ class EtcdApi:
         for name, count in self._call_counts.items():
             yield Sample(CALLS, "counter", CALLS_HELP, {"method": name}, count)
 
-    def serve(self, call: Call, request: Message) -> None:
+    def serve(self, call: EtcdCall, request: Message) -> None:
         if (name := call.method.name) in HEALTH_METHODS:
             self._call_counts[name] += 1
             self._probes.serve(call, request)
@@ -184,14 +184,14 @@ class EtcdApi:
             is_private = self._requires_users and name in _WITHOUT_USER and str(error) != status.NO_LEADER[1]
             fail(call, RpcError(Code.UNAVAILABLE, "this node cannot serve etcd's API; its log has the reason") if is_private else error)
 
-    async def _serve_after_restart(self, call: Call, request: Message) -> None:
+    async def _serve_after_restart(self, call: EtcdCall, request: Message) -> None:
         await wait_while(lambda: self._node.is_restarting)
         if call.is_open:
             self.serve(call, request)
         else:
             call.finish()
 
-    async def _serve_after_first_revision(self, group: Group, call: Call, request: Message) -> None:
+    async def _serve_after_first_revision(self, group: Group, call: EtcdCall, request: Message) -> None:
         await group.ensure_revision()
         if (work := self._handlers[call.method.name](call, request)) is not None:
             await work
@@ -274,13 +274,13 @@ class EtcdApi:
         self._watches = watches
         self._tasks.start(self._keep_notifying(watches))
 
-    async def _authenticate(self, call: Call, request: Message) -> None:
+    async def _authenticate(self, call: EtcdCall, request: Message) -> None:
         if self._guard is None:
             raise RpcError(*status.AUTH_NOT_ENABLED)
         token = await self._guard.authenticate(call, request.name, request.password)
         call.finish(pb.AuthenticateResponse(header=self._usable_group().header(), token=token))
 
-    def _auth_status(self, call: Call, request: Message) -> None:
+    def _auth_status(self, call: EtcdCall, request: Message) -> None:
         header = pb.ResponseHeader() if self._requires_users else self._usable_group().header()
         call.finish(pb.AuthStatusResponse(header=header, enabled=self._guard is not None))
 
@@ -312,7 +312,7 @@ class EtcdApi:
                 led_ms = clock.now_ms()
 
 
-def _ends_by_itself(call: Call) -> bool:
+def _ends_by_itself(call: EtcdCall) -> bool:
     return call.method.name == "LeaseKeepAlive" and call.has_client_ended
 
 

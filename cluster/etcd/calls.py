@@ -69,7 +69,7 @@ class Caller(Protocol):
 
 
 @mypyc_attr(allow_interpreted_subclasses=True)
-class Call:
+class EtcdCall:
     """One call of a method.
 
     The server ends every call with `finish` or `fail`, even a cancelled one. Until then, the call counts against the limit of its
@@ -167,7 +167,7 @@ class Api(Protocol):
     handled_counts: defaultdict[tuple[str, Code], int]
     """The number of ended calls by method name and status. A transport counts each call once, when `is_open` becomes False."""
 
-    def serve(self, call: Call, request: Message) -> None:
+    def serve(self, call: EtcdCall, request: Message) -> None:
         """Starts to serve a call, and never raises an exception. `request` is None if the method streams its requests."""
 
     def page(self, path: str, query: Mapping[str, list[str]]) -> Page | None:

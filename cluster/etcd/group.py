@@ -23,7 +23,7 @@ from msgpack import unpackb
 from quorate.cluster.client.client import Client
 from quorate.cluster.client.writes import LOCKED_BACKOFF_MS
 from quorate.cluster.etcd import status
-from quorate.cluster.etcd.calls import Call, Caller
+from quorate.cluster.etcd.calls import Caller, EtcdCall
 from quorate.cluster.etcd.messages import Message, pb
 from quorate.cluster.etcd.responses import respond_later
 from quorate.cluster.etcd.status import RpcError
@@ -70,7 +70,7 @@ SMALL_RESULT_BYTES: Final = 2_048
 """The size up to which the result of a write is turned into a response at once. It has at most about 200 key-value pairs."""
 RESULT_COPIES: Final = 3
 """A larger result is held in encoded form, in decoded form and as a message."""
-Serve = Callable[[Call, Message], Work]
+Serve = Callable[[EtcdCall, Message], Work]
 
 _LINEARIZABLE, _LEADER = Consistency.LINEARIZABLE, Consistency.LEADER
 
@@ -81,7 +81,7 @@ def numeric_id(*names: str) -> int:
     return xxhash.xxh3_64_intdigest("/".join(names).encode()) >> 1 or 1
 
 
-def require(call: Call, needs: Iterable[Permission]) -> None:
+def require(call: EtcdCall, needs: Iterable[Permission]) -> None:
     """Checks the caller's permissions if access control is on."""
     if call.caller is not None:
         call.caller.require(list(needs))
@@ -147,7 +147,7 @@ class Group:
     def member_id(self, name: str) -> int:
         return numeric_id(self.node.cluster_id, name)
 
-    def authorize(self, call: Call, operation: Operation) -> Operation:
+    def authorize(self, call: EtcdCall, operation: Operation) -> Operation:
         """Checks that the caller may run a command or query, if access control is on, and returns the operation to run.
 
         If the operation uses leases, `catch_up_with` must come first. A lease that does not exist is replaced by one that never will.
@@ -161,12 +161,12 @@ class Group:
         require(call, required_permissions(self.replica, checked))
         return operation
 
-    async def catch_up_with(self, call: Call, leases: Iterable[int]) -> None:
+    async def catch_up_with(self, call: EtcdCall, leases: Iterable[int]) -> None:
         """Waits until this node knows the current owners and keys of some leases, if access control is on."""
         if call.caller is not None and not self._is_current_on(leases):
             await self.barrier()
 
-    async def authorized(self, call: Call, operation: Operation) -> Operation:
+    async def authorized(self, call: EtcdCall, operation: Operation) -> Operation:
         """Does the same as `authorize` for an operation that may use leases."""
         await self.catch_up_with(call, leases_in(commands.encode(operation)))
         return self.authorize(call, operation)
@@ -189,7 +189,7 @@ class Group:
 
     # Reads
 
-    def read(self, call: Call, work: Callable[[], None], *, is_serializable: bool) -> None:
+    def read(self, call: EtcdCall, work: Callable[[], None], *, is_serializable: bool) -> None:
         """Runs `work`, which must end the call, once this node's store is recent enough and the client has room for the response."""
         if is_serializable:
             _Read(self, call, work).run()
@@ -240,7 +240,9 @@ class Group:
 
     # Writes
 
-    def write_for(self, call: Call, request: Message, operation: Operation, respond: Respond, on_too_large: Serve | None = None) -> None:
+    def write_for(
+        self, call: EtcdCall, request: Message, operation: Operation, respond: Respond, on_too_large: Serve | None = None
+    ) -> None:
         """Authorizes and applies a command whose result has a revision, and ends the call with the response that `respond` builds.
 
         `on_too_large` serves the call instead if the command is refused as too large.
@@ -255,7 +257,7 @@ class Group:
             require(call, required_permissions(self.replica, command))
         _Write(self, call, request, command, respond, on_too_large).pace()
 
-    async def _write_later(self, call: Call, request: Message, operation: Operation, respond: Respond) -> None:
+    async def _write_later(self, call: EtcdCall, request: Message, operation: Operation, respond: Respond) -> None:
         _Write(self, call, request, commands.encode(await self.authorized(call, operation)), respond, None).pace()
 
     async def write(self, operation: Operation) -> Result:
@@ -328,7 +330,7 @@ class _Read:
 
     takes_more = True
 
-    def __init__(self, group: Group, call: Call, work: Callable[[], None]) -> None:
+    def __init__(self, group: Group, call: EtcdCall, work: Callable[[], None]) -> None:
         self._group, self._call, self._work = group, call, work
 
     def defer(self, work: Callable[[], None]) -> None:
@@ -366,7 +368,9 @@ class _Write:
 
     __slots__ = ("_call", "_command", "_deadline_ms", "_group", "_on_too_large", "_request", "_respond")
 
-    def __init__(self, group: Group, call: Call, request: Message, command: bytes, respond: Respond, on_too_large: Serve | None) -> None:
+    def __init__(
+        self, group: Group, call: EtcdCall, request: Message, command: bytes, respond: Respond, on_too_large: Serve | None
+    ) -> None:
         self._group, self._call, self._request, self._command, self._respond = group, call, request, command, respond
         self._on_too_large = on_too_large
         self._deadline_ms = 0

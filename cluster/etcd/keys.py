@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any, Final
 
 from quorate.cluster.etcd import status, translation
-from quorate.cluster.etcd.calls import Call
+from quorate.cluster.etcd.calls import EtcdCall
 from quorate.cluster.etcd.group import Group, Result, require
 from quorate.cluster.etcd.messages import ONEOF, Message, pb
 from quorate.cluster.etcd.responses import ITEM_BYTES, Draft, each_in_steps, respond_to_read
@@ -51,7 +51,7 @@ class Keys:
     def _response_bytes_max(self) -> int:
         return min(RESPONSE_BYTES_MAX, self._group.node.budgets.response_bytes_max)
 
-    def range(self, call: Call, request: Message) -> None:
+    def range(self, call: EtcdCall, request: Message) -> None:
         group, key = self._group, request.key
         if 0 < len(key) <= KEY_BYTES_MAX and len(request.ListFields()) == 1 + request.serializable:
             require(call, [Permission(Verb.READ, group.replica.group, key, key + b"\0")])
@@ -60,19 +60,19 @@ class Keys:
             work = partial(self._read, call, request, group.authorize(call, translation.select(request)))
         group.read(call, work, is_serializable=request.serializable)
 
-    def put(self, call: Call, request: Message) -> None:
+    def put(self, call: EtcdCall, request: Message) -> None:
         operation = translation.put(request)
         if request.ignore_value or request.ignore_lease:
             self._group.write_for(call, request, (codes.EXTENDED_TXN, [], [operation], []), self._on_put_in_txn)
         else:
             self._group.write_for(call, request, operation, self._on_put)
 
-    def delete_range(self, call: Call, request: Message) -> None:
+    def delete_range(self, call: EtcdCall, request: Message) -> None:
         self._group.write_for(
             call, request, translation.delete(request), self._on_deleted, self._delete_and_recall if request.prev_kv else None
         )
 
-    async def _delete_and_recall(self, call: Call, request: Message) -> None:
+    async def _delete_and_recall(self, call: EtcdCall, request: Message) -> None:
         """Serves a deletion whose previous pairs are too large for the result of a command, by reading them from the history."""
         group, (start, end) = self._group, translation.bounds(request.key, request.range_end)
         stop_with(call)
@@ -100,7 +100,7 @@ class Keys:
         filling = each_in_steps(pairs, lambda pair: set_pair(response.prev_kvs.add(), pair[0], fields(pair[1])))
         return Draft(response, (yield from _measure(pb.RangeRequest(), Selected(len(pairs), False, pairs))), filling)
 
-    def txn(self, call: Call, request: Message) -> None:
+    def txn(self, call: EtcdCall, request: Message) -> None:
         transaction = translation.Transaction(request)
         operation = transaction.operation
         if transaction.is_read_only:
@@ -109,7 +109,7 @@ class Keys:
         else:
             self._group.write_for(call, request, operation, self._on_transacted)
 
-    async def compact(self, call: Call, request: Message) -> None:
+    async def compact(self, call: EtcdCall, request: Message) -> None:
         # A watch from etcd's compaction revision must work, so Quorate's compacted revision is one lower.
         group, operation = self._group, commands.compact(max(0, request.revision - 1))
         group.authorize(call, operation)
@@ -147,7 +147,7 @@ class Keys:
 
     # Reads
 
-    def _get(self, call: Call, request: Message, key: bytes) -> None:
+    def _get(self, call: EtcdCall, request: Message, key: bytes) -> None:
         """The fast path for one key without options."""
         response = pb.RangeResponse(header=self._group.header())
         if (record := self._group.machine.store.records.get(key)) is not None:
@@ -158,10 +158,10 @@ class Keys:
             set_pair(response.kvs.add(), key, fields(record))
         call.finish(response)
 
-    def _read(self, call: Call, request: Message, operation: Operation) -> None:
+    def _read(self, call: EtcdCall, request: Message, operation: Operation) -> None:
         respond_to_read(self._group.replica.scheduler, call, partial(self._find, call, request, operation))
 
-    def _find(self, call: Call, request: Message, operation: Operation) -> Steps[Draft]:
+    def _find(self, call: EtcdCall, request: Message, operation: Operation) -> Steps[Draft]:
         group = self._group
         revision, response = group.machine.revision, call.method.response(header=group.header())
         found = yield from read_in_slices(group.machine.store, operation, self._response_bytes_max)

@@ -7,7 +7,7 @@ from itertools import compress
 from typing import cast
 
 from quorate.cluster.etcd import status
-from quorate.cluster.etcd.calls import Call
+from quorate.cluster.etcd.calls import EtcdCall
 from quorate.cluster.etcd.group import Group, require
 from quorate.cluster.etcd.messages import Message, pb
 from quorate.cluster.etcd.responses import ITEM_BYTES, Draft, each_in_steps, respond_to_read
@@ -40,7 +40,7 @@ class Leases:
         self._group = group
         self._forwarder = Forwarder(group.node, group.tasks.start)
 
-    async def grant(self, call: Call, request: Message) -> None:
+    async def grant(self, call: EtcdCall, request: Message) -> None:
         if request.TTL * 1000 > LEASE_TTL_MS_MAX:
             raise RpcError(*status.TTL_TOO_LARGE)
         if request.ID < 0:
@@ -50,7 +50,7 @@ class Leases:
         id = await self.create(call, ttl_s, request.ID)
         call.finish(pb.LeaseGrantResponse(header=self._group.header(), ID=id, TTL=ttl_s))
 
-    async def create(self, call: Call, ttl_s: int, id: int = 0) -> int:
+    async def create(self, call: EtcdCall, ttl_s: int, id: int = 0) -> int:
         """Grants a lease to the caller, and returns its ID."""
         group = self._group
         group.authorize(call, commands.lease_grant(ttl_s * 1000))
@@ -61,11 +61,11 @@ class Leases:
         await group.write(commands.lease_grant_with_id(ttl_s * 1000, id, owner))
         return id
 
-    def revoke(self, call: Call, request: Message) -> None:
+    def revoke(self, call: EtcdCall, request: Message) -> None:
         group, operation = self._group, commands.lease_revoke(max(0, request.ID))
         group.write_for(call, request, operation, lambda _, result: pb.LeaseRevokeResponse(header=group.header(result[1])))
 
-    async def keep_alive(self, call: Call, request: None) -> None:
+    async def keep_alive(self, call: EtcdCall, request: None) -> None:
         stop_with(call)
         group = self._group
         while requests := await call.receive():
@@ -82,7 +82,7 @@ class Leases:
             await room(call)
         call.finish()
 
-    def _admit(self, call: Call, ids: list[int]) -> tuple[list[int], list[Lease], QuorateError | None]:
+    def _admit(self, call: EtcdCall, ids: list[int]) -> tuple[list[int], list[Lease], QuorateError | None]:
         """Returns the IDs before the first refusal, which have used up the rate limit, the caller's leases among them, and the refusal."""
         own: list[Lease] = []
         for count, lease in enumerate(map(self._group.machine.leases.get, ids)):
@@ -107,7 +107,7 @@ class Leases:
             raise Unavailable(f"{self._group.node.name} has not reached a leader within {HOLD_MS_MAX // 1000} s")
         return {lease.id: _seconds(lease.ttl_ms) for lease in compress(leases, results.result())}
 
-    async def _confirm_singly(self, call: Call, ids: list[int], authorized: list[Lease]) -> int:
+    async def _confirm_singly(self, call: EtcdCall, ids: list[int], authorized: list[Lease]) -> int:
         """Renews each lease by itself, responds in order, and returns the number of responses. The rest must be renewed again."""
         group, now_ms = self._group, self._group.node.clock.now_ms
 
@@ -126,7 +126,7 @@ class Leases:
             await cancel_all(*renewals)
         return len(ids)
 
-    async def _renew(self, call: Call, id: int, authorized: list[Lease]) -> int:
+    async def _renew(self, call: EtcdCall, id: int, authorized: list[Lease]) -> int:
         """Renews a lease and returns its TTL in seconds, or 0 if it does not exist."""
         if call.caller is not None and (lease := self._group.machine.leases.get(id)) not in authorized:
             if lease is None:
@@ -138,7 +138,7 @@ class Leases:
         except LeaseNotFound:
             return 0
 
-    async def time_to_live(self, call: Call, request: Message) -> None:
+    async def time_to_live(self, call: EtcdCall, request: Message) -> None:
         group, id = self._group, max(0, request.ID)
         await group.barrier()
         id = id if group.machine.leases.get(id) is not None else 0  # Another user could be granted a missing ID in the meantime.
@@ -151,7 +151,7 @@ class Leases:
         scheduler = group.replica.scheduler  # Many of these tasks can resume in one iteration.
         scheduler.add(partial(respond_to_read, scheduler, call, partial(self._find_lease, call, request, id, remaining_ms)), call.peer)
 
-    def _find_lease(self, call: Call, request: Message, id: int, remaining_ms: object) -> Steps[Draft]:
+    def _find_lease(self, call: EtcdCall, request: Message, id: int, remaining_ms: object) -> Steps[Draft]:
         yield from ()
         group, keys = self._group, []
         response = pb.LeaseTimeToLiveResponse(header=group.header(), ID=request.ID, TTL=EXPIRED_TTL)
@@ -166,7 +166,7 @@ class Leases:
 
         return Draft(response, ITEM_BYTES * len(keys) + sum(map(len, keys)), each_in_steps(keys, add))
 
-    def leases(self, call: Call, request: Message) -> None:
+    def leases(self, call: EtcdCall, request: Message) -> None:
         self._group.authorize(call, commands.leases())
         self._group.read(call, lambda: respond_to_read(self._group.replica.scheduler, call, self._find_leases), is_serializable=False)
 

@@ -8,7 +8,7 @@ import asyncio
 from contextlib import suppress
 from functools import partial
 
-from quorate.cluster.etcd.calls import Call
+from quorate.cluster.etcd.calls import EtcdCall
 from quorate.cluster.etcd.group import Group, require
 from quorate.cluster.etcd.keys import RESPONSE_BYTES_MAX, set_pair
 from quorate.cluster.etcd.leases import Leases
@@ -46,29 +46,29 @@ class Locks:
         self._watches = watches
         self._leases = leases
 
-    async def lock(self, call: Call, request: Message) -> None:
+    async def lock(self, call: EtcdCall, request: Message) -> None:
         holder = await self._acquire(call, request.name, request.lease, b"")
         call.finish(pb.LockResponse(header=self._group.header(), key=holder.key))
 
-    def unlock(self, call: Call, request: Message) -> None:
+    def unlock(self, call: EtcdCall, request: Message) -> None:
         operation = delete(pb.DeleteRangeRequest(key=request.key))
         self._group.write_for(call, request, operation, lambda _, result: self._response(call, result[1]))
 
-    async def campaign(self, call: Call, request: Message) -> None:
+    async def campaign(self, call: EtcdCall, request: Message) -> None:
         leader = await self._acquire(call, request.name, request.lease, request.value)
         call.finish(pb.CampaignResponse(header=self._group.header(), leader=leader))
 
-    def proclaim(self, call: Call, request: Message) -> None:
+    def proclaim(self, call: EtcdCall, request: Message) -> None:
         leader = _leader_key(request)
         operation = _if_leading(leader, put(pb.PutRequest(key=leader.key, value=request.value, lease=leader.lease)))
         self._group.write_for(call, request, operation, lambda _, result: self._response(call, result[2], is_leading=result[1]))
 
-    def resign(self, call: Call, request: Message) -> None:
+    def resign(self, call: EtcdCall, request: Message) -> None:
         leader = _leader_key(request)
         operation = _if_leading(leader, delete(pb.DeleteRangeRequest(key=leader.key)))
         self._group.write_for(call, request, operation, lambda _, result: self._response(call, result[2]))
 
-    async def leader(self, call: Call, request: Message) -> None:
+    async def leader(self, call: EtcdCall, request: Message) -> None:
         contenders = self._readable(call, request.name)
         await self._group.barrier()
         await room(call)
@@ -77,7 +77,7 @@ class Locks:
             raise RpcError(*NO_LEADER)
         call.finish(self._leader_response(first, revision))
 
-    async def observe(self, call: Call, request: Message) -> None:
+    async def observe(self, call: EtcdCall, request: Message) -> None:
         contenders = self._readable(call, request.name)
         stop_with(call)
         await self._group.barrier()
@@ -94,7 +94,7 @@ class Locks:
                 await self._group.ensure_revision()
                 revision = self._group.machine.revision
 
-    async def _acquire(self, call: Call, name: bytes, lease: int, value: bytes) -> Message:
+    async def _acquire(self, call: EtcdCall, name: bytes, lease: int, value: bytes) -> Message:
         """Joins the queue of a lock or election, waits for the caller's turn, and returns its LeaderKey."""
         group, contenders = self._group, self._readable(call, name)
         lease = lease or await self._leases.create(call, DEFAULT_TTL_S)
@@ -119,7 +119,7 @@ class Locks:
             raise
         return pb.LeaderKey(name=name, key=key, rev=created, lease=lease)
 
-    async def _wait_for_turn(self, call: Call, contenders: Bounds, key: bytes, created: int) -> None:
+    async def _wait_for_turn(self, call: EtcdCall, contenders: Bounds, key: bytes, created: int) -> None:
         """Waits until no contender is older than `key`. A stale store can only show too many of them, so one final barrier suffices."""
         machine = self._group.machine
 
@@ -138,7 +138,7 @@ class Locks:
         await self._group.barrier_after_write()
         check_key()
 
-    async def _withdraw(self, call: Call, contenders: Bounds, key: bytes, created: int, modified: int) -> None:
+    async def _withdraw(self, call: EtcdCall, contenders: Bounds, key: bytes, created: int, modified: int) -> None:
         """Deletes the key of a contender that gave up. If this fails, the key still ends with its lease."""
 
         async def delete_if(*conditions: commands.Comparison) -> bool:
@@ -158,10 +158,10 @@ class Locks:
                 if await delete_if(compare(before[0], Target.CREATE_REVISION, Relation.EQUAL, fields(before[1])[1])):
                     return
 
-    async def _predecessor(self, call: Call, contenders: Bounds, created: int) -> Pair | None:
+    async def _predecessor(self, call: EtcdCall, contenders: Bounds, created: int) -> Pair | None:
         return await self._find(call, contenders, sort_order="DESCEND", max_create_revision=created - 1)
 
-    async def _find(self, call: Call, contenders: Bounds, **options: object) -> Pair | None:
+    async def _find(self, call: EtcdCall, contenders: Bounds, **options: object) -> Pair | None:
         """Returns the first contender in the order of creation, with the given options of a RangeRequest."""
         request = pb.RangeRequest(key=contenders[0], range_end=contenders[1], limit=1, sort_target="CREATE", **options)
         group, operation = self._group, select(request)
@@ -179,13 +179,13 @@ class Locks:
         assert isinstance(found, Selected), found
         return found.pairs[0] if found.pairs else None
 
-    def _readable(self, call: Call, name: bytes) -> Bounds:
+    def _readable(self, call: EtcdCall, name: bytes) -> Bounds:
         """Returns the range of the contenders for a name, if the caller may read it."""
         contenders = commands.prefix(name + b"/")
         require(call, [Permission(Verb.READ, self._group.replica.group, *contenders)])
         return contenders
 
-    def _response(self, call: Call, revision: int, *, is_leading: bool = True) -> Message:
+    def _response(self, call: EtcdCall, revision: int, *, is_leading: bool = True) -> Message:
         if not is_leading:
             raise RpcError(*NOT_LEADER)
         return call.method.response(header=self._group.header(revision))

@@ -10,7 +10,7 @@ from quorate.cluster.backup.taking import take
 from quorate.cluster.client.access import call_all_nodes
 from quorate.cluster.client.client import Client
 from quorate.cluster.etcd import status
-from quorate.cluster.etcd.calls import Call
+from quorate.cluster.etcd.calls import EtcdCall
 from quorate.cluster.etcd.group import REQUEST_S, Group, require
 from quorate.cluster.etcd.messages import Message, pb
 from quorate.cluster.etcd.responses import Draft, respond_to_read
@@ -43,7 +43,7 @@ class Maintenance:
         self._group = group
         self._snapshots = asyncio.Semaphore(READERS_MAX)
 
-    async def snapshot(self, call: Call, request: Message) -> None:
+    async def snapshot(self, call: EtcdCall, request: Message) -> None:
         # `operate` would get a backup without the users, and etcd's clients cannot be warned of that.
         require(call, audited("backup of all groups", Verb.ADMINISTER))
         if self._snapshots.locked():
@@ -63,7 +63,7 @@ class Maintenance:
             with suppress(QuorateError):
                 await call_all_nodes(self._group.client, "backup_done")
 
-    async def _send_backup(self, call: Call) -> None:
+    async def _send_backup(self, call: EtcdCall) -> None:
         node, trailer = self._group.node, Trailer()
         assert isinstance(node, WiredNode), node
 
@@ -82,7 +82,7 @@ class Maintenance:
             await take(client, write, node=node.name, taken_unix_ms=node.unix_ms(), with_users=True, timeout=REQUEST_S)
         call.send(pb.SnapshotResponse(header=self._group.header(), blob=trailer.encode()))
 
-    async def hash_kv(self, call: Call, request: Message) -> None:
+    async def hash_kv(self, call: EtcdCall, request: Message) -> None:
         require(call, OPERATOR)
         with suppress(QuorateError):
             await self._group.replica.barrier(timeout=CATCH_UP_S)

@@ -8,7 +8,7 @@ from dataclasses import replace
 from quorate.cluster.client.client import Client
 from quorate.cluster.client.status import MemberStatus
 from quorate.cluster.etcd import status
-from quorate.cluster.etcd.calls import Call
+from quorate.cluster.etcd.calls import EtcdCall
 from quorate.cluster.etcd.group import REQUEST_S, Group, require
 from quorate.cluster.etcd.messages import Message, pb
 from quorate.cluster.etcd.status import Code, RpcError
@@ -34,14 +34,14 @@ class Members:
         self._urls: dict[str, str] = {}
         """The last answer of each member. It is empty if the member's etcd port is off."""
 
-    async def member_list(self, call: Call, request: Message) -> None:
+    async def member_list(self, call: EtcdCall, request: Message) -> None:
         require(call, ANY_USER)
         group = self._group
         if request.linearizable:
             await group.barrier()
         await self._list(call, group.replica.core.configuration.members)
 
-    async def _list(self, call: Call, members: Sequence[Member | MemberStatus]) -> None:
+    async def _list(self, call: EtcdCall, members: Sequence[Member | MemberStatus]) -> None:
         group = self._group
         self._urls[group.node.name] = self._own_url()
         await asyncio.gather(*(self._ask(member) for member in members if member.name != group.node.name))
@@ -63,7 +63,7 @@ class Members:
             timeout_s = ASK_AGAIN_S if member.name in self._urls else FIRST_ASK_S
             self._urls[member.name] = str(await self._group.client.ask(member.name, "etcd_url", timeout=timeout_s))
 
-    async def change(self, call: Call, request: Message) -> None:
+    async def change(self, call: EtcdCall, request: Message) -> None:
         """Serves MemberRemove and MemberPromote. Like `quorate member`, it changes the default group last, and can be repeated."""
         group, is_removal = self._group, call.method.name == "MemberRemove"
         require(call, OPERATOR)
@@ -88,7 +88,7 @@ class Members:
         others = [member for member in members if member is not target]
         await self._list(call, others if is_removal else [*others, replace(target, voter=True)])
 
-    def status(self, call: Call, request: Message) -> None:
+    def status(self, call: EtcdCall, request: Message) -> None:
         require(call, ANY_USER)
         group, replica = self._group, self._group.replica
         state, size = replica.core.status, max(1, sum(group.machine.memory_use()))  # etcdctl 3.6 divides by the size.
@@ -109,7 +109,7 @@ class Members:
             response.errors.append(f"memberID:{response.header.member_id} alarm:NOSPACE ")
         call.finish(response)
 
-    def alarm(self, call: Call, request: Message) -> None:
+    def alarm(self, call: EtcdCall, request: Message) -> None:
         require(call, ANY_USER)
         if request.action == ACTIVATE:
             raise RpcError(Code.UNIMPLEMENTED, "Quorate raises and clears the NOSPACE alarm by itself; see `quorate status`")
@@ -121,11 +121,11 @@ class Members:
     def _is_out_of_space(self) -> bool:
         return self._group.replica.is_restricted or self._group.node.is_over_quota
 
-    def defragment(self, call: Call, request: Message) -> None:
+    def defragment(self, call: EtcdCall, request: Message) -> None:
         require(call, OPERATOR)
         call.finish(pb.DefragmentResponse(header=self._group.header()))
 
-    async def move_leader(self, call: Call, request: Message) -> None:
+    async def move_leader(self, call: EtcdCall, request: Message) -> None:
         group, replica = self._group, self._group.replica
         target = next((name for name in replica.core.configuration.voters if group.member_id(name) == request.targetID), None)
         require(call, audited(f"transfer leadership of group {replica.group} to {target or request.targetID}"))

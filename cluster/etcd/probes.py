@@ -5,7 +5,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from http import HTTPStatus
 
-from quorate.cluster.etcd.calls import TEXT, Call, Page
+from quorate.cluster.etcd.calls import TEXT, EtcdCall, Page
 from quorate.cluster.etcd.messages import Message, pb
 from quorate.cluster.etcd.status import Code, RpcError
 from quorate.cluster.etcd.transport.port import STOPPING
@@ -28,7 +28,7 @@ class Probes:
         self._tasks = tasks
         self._problem = problem
         self._hides_reasons = node.access is not None and node.access.is_required
-        self._watchers: dict[Call, int] = {}
+        self._watchers: dict[EtcdCall, int] = {}
         """The last status that each watcher has been sent."""
         self._is_watching = self._is_stopping = False
 
@@ -65,7 +65,7 @@ class Probes:
             return Page(HTTPStatus.SERVICE_UNAVAILABLE, lines.encode(errors="replace"), TEXT)
         return Page(HTTPStatus.OK, f"{lines if 'verbose' in query else ''}ok\n".encode(), TEXT)
 
-    def serve(self, call: Call, request: Message) -> None:
+    def serve(self, call: EtcdCall, request: Message) -> None:
         """Serves grpc.health.v1. As in etcd, the only service is the one with the empty name."""
         status = SERVICE_UNKNOWN if request.service else self._status()
         if call.method.streams_responses:
@@ -85,7 +85,7 @@ class Probes:
     def _status(self) -> int:
         return NOT_SERVING if self._is_stopping or self._readiness() else SERVING
 
-    def _end(self, call: Call) -> None:
+    def _end(self, call: EtcdCall) -> None:
         self._watchers.pop(call, None)
         call.fail(RpcError(Code.UNAVAILABLE, STOPPING))
 

@@ -4,7 +4,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import NamedTuple
 
-from quorate.cluster.etcd.calls import Call
+from quorate.cluster.etcd.calls import EtcdCall
 from quorate.cluster.etcd.messages import Message
 from quorate.cluster.etcd.tasks import fail
 from quorate.cluster.etcd.transport.resources import response_dropped
@@ -34,12 +34,12 @@ def each_in_steps[T](items: Sequence[T], add: Callable[[T], int]) -> Steps[None]
             yield
 
 
-def respond_to_read(scheduler: Scheduler, call: Call, find: Callable[[], Steps[Draft]], reserved_bytes: int = 0) -> None:
+def respond_to_read(scheduler: Scheduler, call: EtcdCall, find: Callable[[], Steps[Draft]], reserved_bytes: int = 0) -> None:
     """Ends a call with what `find` reads. If there is no room for that, it is dropped, and read again once there is."""
     scheduler.read(lambda: _serving(call, _read(scheduler, call, find, reserved_bytes)), call.peer)
 
 
-def _read(scheduler: Scheduler, call: Call, find: Callable[[], Steps[Draft]], reserved_bytes: int) -> Steps[None]:
+def _read(scheduler: Scheduler, call: EtcdCall, find: Callable[[], Steps[Draft]], reserved_bytes: int) -> Steps[None]:
     draft = yield from find()
     if draft.size_bytes <= SMALL_BYTES:
         for _ in draft.filling:
@@ -59,12 +59,12 @@ def _read(scheduler: Scheduler, call: Call, find: Callable[[], Steps[Draft]], re
         unsent.when_room(retry, size_bytes)
 
 
-def _finish(call: Call, draft: Draft) -> Steps[None]:
+def _finish(call: EtcdCall, draft: Draft) -> Steps[None]:
     yield from draft.filling
     call.finish(draft.response, is_large=True)
 
 
-def respond_later(scheduler: Scheduler, call: Call, size_bytes: int, steps: Steps[None]) -> None:
+def respond_later(scheduler: Scheduler, call: EtcdCall, size_bytes: int, steps: Steps[None]) -> None:
     """Reserves memory, and then runs steps that end a call. The call fails if the memory is not available."""
     if call.reserve(size_bytes):
         scheduler.add(partial(scheduler.start, _serving(call, steps), call.peer), call.peer)
@@ -72,7 +72,7 @@ def respond_later(scheduler: Scheduler, call: Call, size_bytes: int, steps: Step
         call.fail(response_dropped(is_stream=False))
 
 
-def _serving(call: Call, steps: Steps[None]) -> Steps[None]:
+def _serving(call: EtcdCall, steps: Steps[None]) -> Steps[None]:
     """Runs steps until they end or the call is cancelled. An exception fails the call."""
     try:
         while call.is_open:

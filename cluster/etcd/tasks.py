@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Coroutine
 
-from quorate.cluster.etcd.calls import Call
+from quorate.cluster.etcd.calls import EtcdCall
 from quorate.cluster.etcd.status import Code, RpcError, from_error
 from quorate.cluster.kv_api.decoding import error_of
 from quorate.cluster.kv_api.limits import Refusal
@@ -13,7 +13,7 @@ from quorate.logs import logger
 Work = Coroutine[object, object, None]
 
 
-def fail(call: Call, error: Exception) -> None:
+def fail(call: EtcdCall, error: Exception) -> None:
     """Ends a call with the status that corresponds to an exception."""
     if isinstance(error, Refusal):
         error = error_of(error.result) or error
@@ -26,7 +26,7 @@ def fail(call: Call, error: Exception) -> None:
         call.fail(RpcError(Code.INTERNAL, "an internal error occurred; the node's log has the details"))
 
 
-def stop_with(call: Call) -> None:
+def stop_with(call: EtcdCall) -> None:
     """Makes the cancellation of a call cancel the current task. If the call is already cancelled, the task stops here."""
     task = asyncio.current_task()
     assert task is not None, call
@@ -35,7 +35,7 @@ def stop_with(call: Call) -> None:
         raise asyncio.CancelledError
 
 
-def abort(call: Call, error: RpcError) -> None:
+def abort(call: EtcdCall, error: RpcError) -> None:
     """Ends a call that is being served by a task, and cancels the task."""
     stop = call.on_cancel
     call.fail(error)
@@ -43,7 +43,7 @@ def abort(call: Call, error: RpcError) -> None:
         stop()
 
 
-async def room(call: Call) -> None:
+async def room(call: EtcdCall) -> None:
     """Waits until the client has read enough of its responses."""
     while not call.has_room:
         has_room = asyncio.Event()
@@ -51,7 +51,7 @@ async def room(call: Call) -> None:
         await has_room.wait()
 
 
-async def ending(call: Call, work: Work) -> None:
+async def ending(call: EtcdCall, work: Work) -> None:
     """Runs work that ends a call. If the work raises an exception or is cancelled, the call fails."""
     try:
         await work

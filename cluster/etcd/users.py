@@ -9,7 +9,7 @@ from msgpack import packb
 
 from quorate.cluster.etcd import status, translation
 from quorate.cluster.etcd.access import Guard, user_of
-from quorate.cluster.etcd.calls import Call
+from quorate.cluster.etcd.calls import EtcdCall
 from quorate.cluster.etcd.group import REQUEST_S, Group, require
 from quorate.cluster.etcd.messages import Message
 from quorate.cluster.etcd.status import Code, RpcError
@@ -37,7 +37,7 @@ _ERRORS = {
 }
 
 
-def refuse_without_access_control(call: Call, request: Message) -> None:
+def refuse_without_access_control(call: EtcdCall, request: Message) -> None:
     raise _refusal(f"this cluster has no users or roles, because access control is off; {SET_MODE}")
 
 
@@ -52,7 +52,7 @@ class Users:
         self._hashing = asyncio.Lock()
         """Held while a password is hashed, which takes a thread and 16 MiB."""
 
-    async def serve(self, call: Call, request: Message) -> None:
+    async def serve(self, call: EtcdCall, request: Message) -> None:
         method, replica = call.method.name, self._group.node.replica(ACCESS_GROUP)
         accounts = replica.machine
         assert isinstance(accounts, Accounts), accounts
@@ -142,14 +142,14 @@ class Users:
         async with self._hashing:
             return await asyncio.to_thread(password_digest, request.password)
 
-    async def _apply(self, call: Call, command: bytes) -> None:
+    async def _apply(self, call: EtcdCall, command: bytes) -> None:
         require(call, audited(describe(command), Verb.ADMINISTER))
         if text := await self._guard.change(command, REQUEST_S):
             known = next((theirs for ours, theirs in _ERRORS.items() if ours.match(text)), None)
             raise _refusal(known) if known else RpcError(Code.INVALID_ARGUMENT, reword(text))
 
 
-def _concerns_only_caller(call: Call, request: Message, accounts: Accounts) -> bool:
+def _concerns_only_caller(call: EtcdCall, request: Message, accounts: Accounts) -> bool:
     """Returns True if a user reads their own account or one of their own roles, which etcd allows."""
     method, name = call.method.name, user_of(call)
     if name not in accounts.users:

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 from msgpack import unpackb
 
-from quorate.cluster.etcd.calls import Call
+from quorate.cluster.etcd.calls import EtcdCall
 from quorate.cluster.etcd.group import REQUEST_BYTES_MAX, Group, require
 from quorate.cluster.etcd.keys import set_pair
 from quorate.cluster.etcd.messages import ONEOF, Message, pb
@@ -53,14 +53,14 @@ class Watches:
         self.joiners: dict[_Stream, None] = {}
         """The streams that have a large revision to join. The first one may do so."""
 
-    async def watch(self, call: Call, request: None) -> None:
+    async def watch(self, call: EtcdCall, request: None) -> None:
         stop_with(call)
         with closing(_Stream(self, call)) as stream:
             while requests := await call.receive():
                 await stream.handle(requests)
             await asyncio.Event().wait()  # The end of the client's side of the stream ends no watch.
 
-    async def next_change(self, call: Call, ranges: Sequence[Bounds], after: int) -> int:
+    async def next_change(self, call: EtcdCall, ranges: Sequence[Bounds], after: int) -> int:
         """Waits until a key in one of the ranges has changed after a revision, and returns the revision of such a change. Raises Compacted
         if the history no longer reaches back that far.
         """
@@ -83,7 +83,7 @@ class Watches:
                 yield
 
 
-def _user(call: Call) -> bytes:
+def _user(call: EtcdCall) -> bytes:
     return call.caller.owner if call.caller is not None else b""
 
 
@@ -95,7 +95,7 @@ def _part_length(events: list[Event]) -> int:
 class _Change(Sink):
     """A sink that reports the revision of the first event."""
 
-    def __init__(self, hub: WatchHub, call: Call) -> None:
+    def __init__(self, hub: WatchHub, call: EtcdCall) -> None:
         super().__init__(hub, call.peer)
         self.revision: asyncio.Future[int] = asyncio.get_running_loop().create_future()
 
@@ -145,7 +145,7 @@ class _JoinedResponse(NamedTuple):
 class _Stream(Sink):
     """The watches of one call."""
 
-    def __init__(self, service: Watches, call: Call) -> None:
+    def __init__(self, service: Watches, call: EtcdCall) -> None:
         super().__init__(service.hub, call.peer)
         self.service = service
         self.call = call

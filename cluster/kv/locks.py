@@ -34,7 +34,7 @@ ROLLBACKS_MAX = 100_000
 
 Such rollbacks are rare. They occur when a caller crashes or gives up during a request. Above the limit, the oldest rollbacks are evicted.
 A PREPARE that arrives even later succeeds, but its branch cannot commit: the nodes roll back a prepared branch whose transaction is rolled
-back or unknown (transactions/coordinator/groups.py).
+back or unknown (transactions/node/groups.py).
 """
 NO_ROLLBACK_HORIZON_VERSION = 4
 """The version of the state machine from which PREPARE ignores `Outcomes.forgotten_rolled_back`.

@@ -27,19 +27,19 @@ from quorate.sync.bridge.calls import call_in_thread
 from quorate.sync.django_internals import take_commit_hooks
 from quorate.sync.transactions.actions import Action
 from quorate.sync.transactions.functions import PlainFunction
-from quorate.transactions.actions.actions import TccAction
-from quorate.transactions.actions.functions import name_of
-from quorate.transactions.actions.writes import WritePermission
-from quorate.transactions.client.current import open_transaction
-from quorate.transactions.client.host import TransactionHost
-from quorate.transactions.client.participants import Participants
-from quorate.transactions.resources import BranchId, LocalResource, Operation, check_name
-from quorate.transactions.sql.database import ACTION_TIMEOUT_S, SqlDatabase, admit
-from quorate.transactions.sql.dialect import Failure
-from quorate.transactions.sql.evidence import proof
-from quorate.transactions.sql.postgresql import Unacknowledged
-from quorate.transactions.sql.tables import Mark, Row, row
-from quorate.transactions.sql.urls import DIALECTS
+from quorate.transactions.application.actions.actions import TccAction
+from quorate.transactions.application.actions.functions import name_of
+from quorate.transactions.application.actions.writes import WritePermission
+from quorate.transactions.application.core.current import open_transaction
+from quorate.transactions.application.core.host import TransactionHost
+from quorate.transactions.application.core.participants import Participants
+from quorate.transactions.application.sql.database import ACTION_TIMEOUT_S, SqlDatabase, admit
+from quorate.transactions.application.sql.dialect import Failure
+from quorate.transactions.application.sql.evidence import proof
+from quorate.transactions.application.sql.postgresql import Unacknowledged
+from quorate.transactions.application.sql.tables import BranchRow, Mark, row
+from quorate.transactions.application.sql.urls import DIALECTS
+from quorate.transactions.model.resources import BranchId, LocalResource, Operation, check_name
 
 POSTGRESQL_TIMEOUTS = "SELECT set_config('lock_timeout', %(ms)s, true), set_config('idle_in_transaction_session_timeout', %(ms)s, true)"
 """The statement that keeps a paused process from blocking the cancel phase of its branch forever."""
@@ -229,11 +229,11 @@ class _Barrier:
             with self._connection.cursor() as cursor:
                 cursor.execute(POSTGRESQL_TIMEOUTS, {"ms": f"{ACTION_TIMEOUT_S * 1000:.0f}"})
 
-    def insert(self, row: Row) -> bool:
+    def insert(self, row: BranchRow) -> bool:
         insert = "INSERT INTO quorate_branches (gid, branch, phase, operation) VALUES (:gid, :branch, :phase, :operation)"
         return insert_unless_present(self._connection, insert, {**row._asdict(), "operation": str(row.operation)})
 
-    def written_by(self, row: Row) -> str | None:
+    def written_by(self, row: BranchRow) -> str | None:
         with self._connection.cursor() as cursor:
             cursor.execute(WRITTEN_BY, row[:3])
             found = cursor.fetchone()
@@ -242,7 +242,7 @@ class _Barrier:
     def prove(self) -> None:
         write_proof(self._connection, proof(DIALECTS[self._connection.vendor], "quorate_branches"))
 
-    def check_intact(self, own: Row, function: str) -> None:
+    def check_intact(self, own: BranchRow, function: str) -> None:
         """Raises Refused if the function has returned although its transaction has failed. Django would roll back without an error."""
         try:
             is_intact = not self._connection.needs_rollback and exists_durably(self._connection, WRITTEN_BY, own[:3])
@@ -256,7 +256,7 @@ class _Barrier:
                 "propagate, or wrap the failing statement in an atomic block of its own"
             )
 
-    def has_committed(self, own: Row) -> bool:
+    def has_committed(self, own: BranchRow) -> bool:
         """Returns True if a phase committed although its COMMIT raised an error. See `SqlDatabase._has_committed`."""
         connection = self._connection
         try:

@@ -16,8 +16,8 @@ from quorate.django.testing import release_test_database, reset_tables, watch_te
 from quorate.django.threads import managing_connections
 from quorate.sync.bridge.calls import worker_contexts
 from quorate.sync.bridge.threads import worker_finalizers
-from quorate.transactions.api.write_guard import guard_engines
-from quorate.transactions.client.current import on_request_failed
+from quorate.transactions.application.api.write_guard import guard_engines
+from quorate.transactions.application.core.current import on_request_failed
 
 
 def _on_request_exception(**_: object) -> None:

@@ -23,10 +23,10 @@ from quorate.errors import BadRequest
 from quorate.inputs.signatures import signature_of
 from quorate.sync.bridge.runtime import current_runtime
 from quorate.sync.django_internals import is_testing
-from quorate.transactions.outbox.publisher import Publish, Publisher
-from quorate.transactions.outbox.relay import RelaySettings
-from quorate.transactions.owners import check_service
-from quorate.transactions.resources import check_name
+from quorate.transactions.application.outbox.publisher import Publish, Publisher
+from quorate.transactions.application.outbox.relay import RelaySettings
+from quorate.transactions.model.owners import check_service
+from quorate.transactions.model.resources import check_name
 
 VENDORS = ("postgresql", "mysql", "sqlite")
 """The supported databases, by Django's name. Django's "mysql" includes MariaDB."""

@@ -8,11 +8,11 @@ from django.db import Error, OperationalError, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from quorate.django.interruptions import discard
 from quorate.errors import own_refusal
-from quorate.transactions.sql.dialect import Failure, ReadOnlyServer
-from quorate.transactions.sql.mariadb import FLUSH_LOG, NOT_DURABLE
-from quorate.transactions.sql.postgresql import COMMIT_DURABLY, Unacknowledged, requiring_acknowledgement
-from quorate.transactions.sql.sqlite import EXTRA, SETTINGS, check_journal_mode
-from quorate.transactions.sql.urls import DIALECTS
+from quorate.transactions.application.sql.dialect import Failure, ReadOnlyServer
+from quorate.transactions.application.sql.mariadb import FLUSH_LOG, NOT_DURABLE
+from quorate.transactions.application.sql.postgresql import COMMIT_DURABLY, Unacknowledged, requiring_acknowledgement
+from quorate.transactions.application.sql.sqlite import EXTRA, SETTINGS, check_journal_mode
+from quorate.transactions.application.sql.urls import DIALECTS
 
 
 @contextmanager
@@ -54,7 +54,7 @@ def acknowledged(connection: BaseDatabaseWrapper) -> Iterator[None]:
 
 
 def write_proof(connection: BaseDatabaseWrapper, statements: list[str]) -> None:
-    """Makes what the atomic block has read evidence once it commits. See transactions/sql/evidence.py."""
+    """Makes what the atomic block has read evidence once it commits. See transactions/application/sql/evidence.py."""
     with transaction.mark_for_rollback_on_error(connection.alias), connection.cursor() as cursor:
         for statement in statements:
             cursor.execute(statement)

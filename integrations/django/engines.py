@@ -22,8 +22,8 @@ from quorate.errors import BadRequest, Unavailable
 from quorate.sql_engines import first_line, make_engine, make_psycopg_engine
 from quorate.sync.bridge.calls import call_in_thread
 from quorate.sync.django_internals import is_testing
-from quorate.transactions.outbox.tables import OUTBOX
-from quorate.transactions.sql.connections import Connections
+from quorate.transactions.application.outbox.tables import OUTBOX
+from quorate.transactions.application.sql.connections import Connections
 
 PSYCOPG_ARGUMENTS = ("context", "cursor_factory", "connection_factory", "row_factory", "prepare_threshold", "autocommit")
 """The arguments of psycopg that shape Django's cursors. All its other arguments are libpq parameters."""

@@ -1,4 +1,4 @@
-"""Applies the rules of transactions/actions/writes.py to Django's connections. Every alias in DATABASES counts as a declared database.
+"""Applies the rules of actions/writes.py to Django's connections. Every alias in DATABASES counts as a declared database.
 
 Relies on internals of Django: wrapping the public methods of a connection, and `TestCase` calling `set_rollback` after each test. After a
 change: `AttributeError`. Tested by tests/integration/django/test_cases.py.
@@ -15,14 +15,14 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.utils import CursorWrapper
 from quorate.sync.atomic_blocks import note_write
 from quorate.sync.django_internals import has_commit_hook
-from quorate.transactions.actions.writes import admit_write
-from quorate.transactions.client.current import owning_transaction
-from quorate.transactions.client.host import ActionHost
-from quorate.transactions.client.write_rights import StepWrites
-from quorate.transactions.sql.routines import is_reading_call
-from quorate.transactions.sql.savepoints import follow_statement
-from quorate.transactions.sql.statements import has_changed_nothing, is_ordinary, is_write, writes_temporary_table
-from quorate.transactions.sql.visibility import follow_generated_ids
+from quorate.transactions.application.actions.writes import admit_write
+from quorate.transactions.application.core.current import owning_transaction
+from quorate.transactions.application.core.host import ActionHost
+from quorate.transactions.application.core.write_rights import StepWrites
+from quorate.transactions.application.sql.routines import is_reading_call
+from quorate.transactions.application.sql.savepoints import follow_statement
+from quorate.transactions.application.sql.statements import has_changed_nothing, is_ordinary, is_write, writes_temporary_table
+from quorate.transactions.application.sql.visibility import follow_generated_ids
 
 DRIVER_METHODS = {
     "postgresql": {"stream": "{}", "copy": "{}", "copy_expert": "{}", "copy_from": "COPY FROM STDIN", "callproc": "DO $$ {} $$"},

@@ -16,8 +16,8 @@ from quorate.primitives.ratelimit.http import host_key, rejection
 from quorate.primitives.ratelimit.shared import Key
 from quorate.sync.limiters import DistributedRateLimiter, RateLimiter
 from quorate.sync.transactions.serving import RequestTransaction
-from quorate.transactions.client.current import on_request_failed
-from quorate.transactions.header import HEADER
+from quorate.transactions.application.core.current import on_request_failed
+from quorate.transactions.model.header import HEADER
 
 
 class TransactionMiddleware:

@@ -18,16 +18,16 @@ from quorate.forks import after_fork
 from quorate.sync.django_internals import has_commit_hook, is_in_test_case
 from quorate.sync.transactions.outbox import signal_message, start_message
 from quorate.sync.transactions.sagas import Saga, SagaRun
-from quorate.transactions.actions.writes import admit_inbox_record
-from quorate.transactions.outbox.inbox import PADDED_TWIN, PADDED_TWIN_ERROR, inbox_insert, inbox_row
-from quorate.transactions.outbox.message import SAGA_TOPICS, OutboxMessage, decode_headers
-from quorate.transactions.outbox.notifications import CHANNEL
-from quorate.transactions.outbox.outbox import new_message
-from quorate.transactions.outbox.sagas import SagaMessage
-from quorate.transactions.outbox.store import outbox_row
-from quorate.transactions.outbox.tables import now_ms
-from quorate.transactions.sql.evidence import inbox_proof
-from quorate.transactions.sql.urls import DIALECTS
+from quorate.transactions.application.actions.writes import admit_inbox_record
+from quorate.transactions.application.outbox.inbox import PADDED_TWIN, PADDED_TWIN_ERROR, inbox_insert, inbox_row
+from quorate.transactions.application.outbox.message import SAGA_TOPICS, OutboxMessage, decode_headers
+from quorate.transactions.application.outbox.notifications import CHANNEL
+from quorate.transactions.application.outbox.outbox import new_message
+from quorate.transactions.application.outbox.sagas import SagaMessage
+from quorate.transactions.application.outbox.store import outbox_row
+from quorate.transactions.application.outbox.tables import now_ms
+from quorate.transactions.application.sql.evidence import inbox_proof
+from quorate.transactions.application.sql.urls import DIALECTS
 
 relays: dict[str, Callable[[], object]] = {}
 """For each alias whose relay runs in this process, the thread-safe function that wakes the relay."""
@@ -216,7 +216,7 @@ def _wake_on_commit(connection: BaseDatabaseWrapper) -> None:
 
 @cache
 def _waker(alias: str) -> Callable[[], None]:
-    """Returns the commit hook that wakes a database's relays. transactions/outbox/notifications.py explains why it follows the commit."""
+    """Returns the commit hook that wakes a database's relays. outbox/notifications.py explains why it follows the commit."""
 
     def wake_relays() -> None:
         if (wake := relays.get(alias)) is not None:

@@ -22,10 +22,10 @@ from quorate.sync.django_internals import is_in_test_case, is_under_test_case
 from quorate.sync.transactions.coordinator import Coordinator
 from quorate.sync.transactions.lifetime import Instance, Lifetime, State
 from quorate.sync.transactions.transaction import Transaction
-from quorate.transactions.api import coordinator_client
-from quorate.transactions.client.current import open_transaction, owning_transaction
-from quorate.transactions.client.events import TransactionEvent
-from quorate.transactions.client.transaction import TIMEOUT_S
+from quorate.transactions.application.api import coordinator as coordinator_client
+from quorate.transactions.application.core.current import open_transaction, owning_transaction
+from quorate.transactions.application.core.events import TransactionEvent
+from quorate.transactions.application.core.transaction import TIMEOUT_S
 
 USE_TRANSACTION_TEST = "use TransactionTestCase instead of TestCase, or `django_db(transaction=True)` with pytest"
 

@@ -1,4 +1,4 @@
-"""The table `quorate_results`, as seen through a Django connection. See transactions/sql/results.py.
+"""The table `quorate_results`, as seen through a Django connection. See transactions/application/sql/results.py.
 
 Invariant: only the actions that a durable saga calls use the table, so a project without durable sagas does not need its migration.
 """
@@ -7,9 +7,9 @@ from django.db import Error
 from django.db.backends.base.base import BaseDatabaseWrapper
 from quorate.errors import BadRequest
 from quorate.sql_engines import first_line
-from quorate.transactions.resources import BranchId
-from quorate.transactions.sql.dialect import Failure
-from quorate.transactions.sql.urls import DIALECTS
+from quorate.transactions.application.sql.dialect import Failure
+from quorate.transactions.application.sql.urls import DIALECTS
+from quorate.transactions.model.resources import BranchId
 
 REMEDIES = {Failure.MISSING: "run `manage.py migrate --database {}`", Failure.FORBIDDEN: "grant SELECT, INSERT and DELETE on it"}
 

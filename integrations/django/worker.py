@@ -17,16 +17,16 @@ from quorate.errors import QuorateError
 from quorate.primitives.decorators import ASYNC_KINDS, kind_of
 from quorate.sync.bridge.calls import Block
 from quorate.sync.transactions.outbox import for_relay
-from quorate.sync.transactions.sagas import RunnerBlock
+from quorate.sync.transactions.sagas import WorkerBlock
 from quorate.tasks import cancel_all
-from quorate.transactions.client.recovery import CLEANUP_INTERVAL_S
-from quorate.transactions.outbox.inbox import REMOVED_MAX, remove_old_deliveries
-from quorate.transactions.outbox.outbox import Outbox
-from quorate.transactions.outbox.publisher import Publish, Publisher
-from quorate.transactions.outbox.sagas import relay_signals, without_coordinator
-from quorate.transactions.sagas.registry import SagaRegistry
-from quorate.transactions.sagas.runner import CONCURRENCY, SHUTDOWN_TIMEOUT_S
-from quorate.transactions.sql.connections import Connections
+from quorate.transactions.application.core.recovery import CLEANUP_INTERVAL_S
+from quorate.transactions.application.outbox.inbox import REMOVED_MAX, remove_old_deliveries
+from quorate.transactions.application.outbox.outbox import Outbox
+from quorate.transactions.application.outbox.publisher import Publish, Publisher
+from quorate.transactions.application.outbox.sagas import relay_signals, without_coordinator
+from quorate.transactions.application.sagas.registry import SagaRegistry
+from quorate.transactions.application.sagas.worker import CONCURRENCY, SHUTDOWN_TIMEOUT_S
+from quorate.transactions.application.sql.connections import Connections
 
 
 @contextmanager
@@ -55,7 +55,7 @@ def run_worker(*, concurrency: int = CONCURRENCY, shutdown_timeout: float = SHUT
         if sagas is not None:
             lifetime.start_in_background()
             if sagas.functions:
-                running.enter_context(RunnerBlock(lifetime, concurrency, shutdown_timeout, in_background=True))
+                running.enter_context(WorkerBlock(lifetime, concurrency, shutdown_timeout, in_background=True))
         yield
 
 

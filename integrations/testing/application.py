@@ -19,8 +19,8 @@ from quorate.primitives.coordination.queue.claim import Claim
 from quorate.primitives.ratelimit.shared import DistributedRateLimiter
 from quorate.sync.bridge.runtime import current_runtime
 from quorate.sync.transactions.lifetime import Instance, State
-from quorate.transactions.log import REPORT_DELAY_S, CoordinatorLog
-from quorate.transactions.sagas.registry import SagaRegistry
+from quorate.transactions.application.sagas.registry import SagaRegistry
+from quorate.transactions.model.log import REPORT_DELAY_S, CoordinatorLog
 
 POLL_S = 0.005
 """The interval at which a wait checks a condition that no event reports, such as whether an event loop has stopped."""
@@ -145,8 +145,8 @@ def reset() -> None:
     """Returns the application's coordinators, clients, limiters and circuit breakers to the state in which they were declared."""
     wait(submit(_stop_coordinators()))
     for registry in isolation.tracked(SagaRegistry):
-        if (runner := registry.runner) is not None:
-            call_on(runner.client_loop, runner.drop_runs)
+        if (worker := registry.worker) is not None:
+            call_on(worker.client_loop, worker.drop_runs)
     for client in isolation.tracked(Client):
         client._reset(partial(_disconnect_on, client))
     isolation.reset_all()

@@ -34,13 +34,13 @@ from quorate.testing.application import (
 from quorate.testing.connections import connect, start_node
 from quorate.testing.sagas import Sagas, describe_run, is_between_handlers
 from quorate.testing.transactions import CRASH_POINTS, CrashPoint, SimulatedCrash, Transactions
-from quorate.transactions.client.current import open_transaction
-from quorate.transactions.errors import Outcome
-from quorate.transactions.log import CALL_TIMEOUT_S, REPORT_DELAY_S
-from quorate.transactions.resources import TOPICS
-from quorate.transactions.sagas.records import Run
-from quorate.transactions.topics.broker.machine import TopicsMachine
-from quorate.transactions.topics.client.topics import decode_body
+from quorate.transactions.application.core.current import open_transaction
+from quorate.transactions.application.topics.topics import decode_body
+from quorate.transactions.model.errors import Outcome
+from quorate.transactions.model.log import CALL_TIMEOUT_S, REPORT_DELAY_S
+from quorate.transactions.model.resources import TOPICS
+from quorate.transactions.model.sagas.records import Run
+from quorate.transactions.node.broker.machine import TopicsMachine
 
 ADVANCE_S_MAX = 10 * 366 * 24 * 3600
 """The longest step of `advance`, which exceeds the longest delay of a job."""

@@ -14,11 +14,11 @@ from quorate.cluster.replicated_log import DEFAULT_GROUP, OWN_GROUP
 from quorate.sync.bridge.runtime import Runtime, current_runtime
 from quorate.testing.application import adopt_running_loop, disconnect, submit
 from quorate.testing.node import PrivateNode
-from quorate.transactions.commands import Identify
-from quorate.transactions.encoding import stamped
-from quorate.transactions.log import CALL_TIMEOUT_S
-from quorate.transactions.records import GROUP, pack
-from quorate.transactions.resources import TOPICS
+from quorate.transactions.model.commands import Identify
+from quorate.transactions.model.encoding import stamped
+from quorate.transactions.model.log import CALL_TIMEOUT_S
+from quorate.transactions.model.records import GROUP, pack
+from quorate.transactions.model.resources import TOPICS
 
 COORDINATOR_ID = "7e577e577e577e57"
 """The id of every test's coordinator. A database accepts only one coordinator, and a test database outlives many clusters."""

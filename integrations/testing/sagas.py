@@ -1,6 +1,6 @@
 """Tells a test what its durable sagas are still doing, and when their next timer is due.
 
-Invariant: work counts only if a coordinator of this process can do it now, so a test never waits for a runner that does not exist.
+Invariant: work counts only if a coordinator of this process can do it now, so a test never waits for a worker that does not exist.
 """
 
 import asyncio
@@ -11,14 +11,14 @@ from contextlib import suppress
 from quorate import isolation
 from quorate.cluster.node.node import Node
 from quorate.errors import BadRequest, QuorateError
-from quorate.transactions.coordinator.driver import RetryState
-from quorate.transactions.coordinator.service import TransactionsService
-from quorate.transactions.log import CoordinatorLog
-from quorate.transactions.records import ACTIVE, Branch, capability
-from quorate.transactions.sagas.journal import describe
-from quorate.transactions.sagas.records import Run, RunState
-from quorate.transactions.sagas.registry import SagaRegistry
-from quorate.transactions.sagas.status import STATE_NAMES
+from quorate.transactions.application.sagas.journal import describe
+from quorate.transactions.application.sagas.registry import SagaRegistry
+from quorate.transactions.model.log import CoordinatorLog
+from quorate.transactions.model.records import ACTIVE, Branch, capability
+from quorate.transactions.model.sagas.records import Run, RunState
+from quorate.transactions.model.sagas.status import STATE_NAMES
+from quorate.transactions.node.coordinator.driver import RetryState
+from quorate.transactions.node.service import TransactionsService
 
 TIMED_ATTEMPTS_MAX = 100
 """The number of attempts after which skipped time no longer stops at each backoff. Thirty days contain more than 40,000 retries."""
@@ -42,10 +42,10 @@ class Sagas:
         return [(branch, driver.attempts(run.gid, branch.id) or RetryState()) for branch in transaction.due_branches]
 
     def keep_alive(self, duration_ms: int) -> None:
-        """Keeps the runners from appearing dead after time has been skipped."""
+        """Keeps the workers from appearing dead after time has been skipped."""
         assert self._service.sagas is not None, "the only node is the leader"
-        for runner in self._service.sagas.scheduler._runners.values():
-            runner.polled_ms += duration_ms
+        for worker in self._service.sagas.scheduler._workers.values():
+            worker.polled_ms += duration_ms
 
     def delays_ms(self) -> Iterator[int]:
         """Yields the time until each timer, deadline and retry."""
@@ -72,7 +72,7 @@ class Sagas:
 
     async def has_unrelayed_work(self) -> bool:
         """Returns True if a relay of this process has a start, or a signal for an existing run, or has delivered one during this call."""
-        module = sys.modules.get("quorate.transactions.outbox.outbox")  # Importing it would require SQLAlchemy.
+        module = sys.modules.get("quorate.transactions.application.outbox.outbox")  # Importing it would require SQLAlchemy.
         relaying = [(each._store, each._relay, each._relay_loop) for each in isolation.tracked(module.Outbox)] if module else []
         counts = {relay: relay.command_count for _, relay, _ in relaying if relay is not None}
         for store, relay, loop in relaying:
@@ -87,7 +87,7 @@ class Sagas:
 
     def _has_work(self, run: Run, registry: SagaRegistry, log: CoordinatorLog) -> bool:
         if run.state == RunState.READY or run.is_held:
-            return registry.runner is not None and run.saga in registry.functions
+            return registry.worker is not None and run.saga in registry.functions
         participants, now_ms = registry._participants, self._node.clock.now_ms()
         return any(id.gid == run.gid for id in list(participants.finishing)) or any(
             capability(branch) in participants.offers()

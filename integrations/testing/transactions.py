@@ -12,16 +12,16 @@ from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.node.node import Node
 from quorate.steps import run_at_once
 from quorate.testing.application import POLL_S
-from quorate.transactions.client.life_cycle import LifeCycle, Status
-from quorate.transactions.client.transaction import Transaction
-from quorate.transactions.commands import Decision, Expiry
-from quorate.transactions.coordinator.driver import SCAN_INTERVAL_MS, PhaseTwoDriver
-from quorate.transactions.coordinator.groups import expire
-from quorate.transactions.coordinator.service import TransactionsService
-from quorate.transactions.errors import Outcome
-from quorate.transactions.records import GROUP, Branch, State
-from quorate.transactions.resources import BranchId
-from quorate.transactions.topics.broker.machine import TopicsMachine
+from quorate.transactions.application.core.life_cycle import LifeCycle, Status
+from quorate.transactions.application.core.transaction import Transaction
+from quorate.transactions.model.commands import Decision, Expiry
+from quorate.transactions.model.errors import Outcome
+from quorate.transactions.model.records import GROUP, Branch, State
+from quorate.transactions.model.resources import BranchId
+from quorate.transactions.node.broker.machine import TopicsMachine
+from quorate.transactions.node.coordinator.driver import SCAN_INTERVAL_MS, PhaseTwoDriver
+from quorate.transactions.node.groups import expire
+from quorate.transactions.node.service import TransactionsService
 
 CrashPoint = Literal["before_decision", "after_decision", "before_rollback"]
 CRASH_POINTS = {"before_decision": Status.DECIDING, "after_decision": Status.COMMITTING, "before_rollback": Status.ROLLING_BACK}

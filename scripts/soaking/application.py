@@ -19,7 +19,7 @@ import quorate
 import quorate.sync
 from quorate import Client, QuorateError
 from quorate.transactions import Coordinator
-from quorate.transactions.log import OWN_OUTCOMES_MAX
+from quorate.transactions.model.log import OWN_OUTCOMES_MAX
 from soaking.ledgers import Ledgers
 from soaking.sagas import Sagas
 from soaking.sleepers import SLEEPING_GROUPS, Sleeper

@@ -15,7 +15,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
 
 from quorate import Client
 from quorate.transactions import Coordinator, Outcome, RolledBack
-from quorate.transactions.actions.actions import TccAction
+from quorate.transactions.application.actions.actions import TccAction
 
 SECOND_GROUP = "orders"
 PREFIX, TOPIC, CONSUMER_GROUP = "ledger/", "ledger", "soak"

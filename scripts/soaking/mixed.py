@@ -17,9 +17,9 @@ from quorate.testkit.chaos.scenario import Scenario
 from quorate.testkit.chaos.workloads.load import KeysWorkload
 from quorate.testkit.databases.servers import PostgreSQL, running
 from quorate.transactions import Coordinator
-from quorate.transactions.coordinator.outcomes import RETENTION_MS
-from quorate.transactions.topics.client.administration import TopicsAdministration
-from quorate.transactions.topics.operations import Join
+from quorate.transactions.application.topics.administration import TopicsAdministration
+from quorate.transactions.model.topics.operations import Join
+from quorate.transactions.node.coordinator.outcomes import RETENTION_MS
 from soaking import resources
 from soaking.keys import PADDING, KeysPreset, own_cluster
 from soaking.ledgers import CONSUMER_GROUP, SECOND_GROUP, TOPIC

@@ -20,7 +20,7 @@ from quorate.cluster.local import LocalCluster
 from quorate.testkit.chaos import scenario_files
 from quorate.testkit.chaos.checks.checking import run_checkers
 from quorate.testkit.chaos.faults.vocabulary import parse
-from quorate.testkit.chaos.scenario import Load, Scenario, Step
+from quorate.testkit.chaos.scenario import Load, Scenario, ScenarioStep
 from quorate.testkit.chaos.workloads import KEYS, named
 from quorate.testkit.chaos.workloads.load import KeysWorkload
 from quorate.testkit.chaos.workloads.workload import Workload
@@ -52,7 +52,7 @@ def scenario_of(number: int, *, spares_a_node: bool, may_rejoin: bool = True) ->
     nodes = RESTARTED if spares_a_node else ("n1", *RESTARTED)
     if number % 6 == 2 or (number % 6 == 5 and may_rejoin):
         name, verbs = ("rolling restarts", ["stop"] * 3) if number % 6 == 2 else ("membership changes", ["remove", "learner", "wipe-disk"])
-        steps = tuple(Step(parse(f"{verb} {node}"), f"{verb} {node}", for_s=1, after_s=3) for verb, node in zip(verbs, nodes))
+        steps = tuple(ScenarioStep(parse(f"{verb} {node}"), f"{verb} {node}", for_s=1, after_s=3) for verb, node in zip(verbs, nodes))
         return replace(everything, name=name, schedule=steps, random=None)
     assert everything.random is not None
     texts = [text for text, _ in everything.random.faults if may_rejoin or not REJOINING_FAULT.search(text)]

@@ -22,7 +22,7 @@ RETENTION_S = 120.0
 FORGOTTEN_S = 3 * RETENTION_S
 """The time after which an ended run must be gone. The log's clock can fall behind during faults."""
 PAUSE_S = 0.5
-RUNNER_LIFE_S = 3.0
+WORKER_LIFE_S = 3.0
 
 
 class Plan(StrEnum):
@@ -44,10 +44,10 @@ class Sagas:
     def __init__(self, coordinator: Coordinator, ledgers: Ledgers) -> None:
         self._coordinator, self._ledgers = coordinator, ledgers
         self._saga = coordinator.saga("entries", version=1, retention=RETENTION_S)(self._enter_twice)
-        self._runner = AsyncExitStack()
+        self._worker = AsyncExitStack()
         self._ended = deque[tuple[float, SagaRun[int]]]()
         self.operations: dict[str, Callable[[], Awaitable[object]]] = {f"durable_{plan}": partial(self._run, plan) for plan in Plan}
-        self.operations["runner_restart"] = self._restart_runner
+        self.operations["worker_restart"] = self._restart_worker
 
     async def _enter_twice(self, saga: SagaContext, number: int, plan: str) -> int:
         first, second = self._ledgers.actions["saga"]
@@ -79,11 +79,11 @@ class Sagas:
         assert ending == str(number) if plan is Plan.COMMIT else plan in ending, f"run {number} should {plan}, but ended with: {ending}"
         self._ended.append((time.monotonic(), run))
 
-    async def _restart_runner(self) -> None:
-        """Replaces the runner. Half of the runners interrupt their steps instead of finishing them."""
-        await self._runner.aclose()
-        await self._runner.enter_async_context(self._coordinator.run_sagas(shutdown_timeout=random.choice((0, 5))))
-        await asyncio.sleep(RUNNER_LIFE_S)
+    async def _restart_worker(self) -> None:
+        """Replaces the worker. Half of the workers interrupt their steps instead of finishing them."""
+        await self._worker.aclose()
+        await self._worker.enter_async_context(self._coordinator.run_sagas(shutdown_timeout=random.choice((0, 5))))
+        await asyncio.sleep(WORKER_LIFE_S)
 
     async def problems(self) -> list[str]:
         while self._ended and self._ended[0][0] < time.monotonic() - FORGOTTEN_S:

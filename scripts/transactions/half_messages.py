@@ -11,7 +11,7 @@ from sqlalchemy import text
 from quorate import connect
 from quorate.testkit.demo import Finding, conclude, introduce, table, until
 from quorate.transactions import Coordinator
-from quorate.transactions.topics.client.administration import TopicsAdministration
+from quorate.transactions.application.topics.administration import TopicsAdministration
 
 SELL = "import asyncio, sys, half_messages; asyncio.run(half_messages.sell(*sys.argv[1:]))"
 

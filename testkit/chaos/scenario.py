@@ -58,7 +58,7 @@ class Load:
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
+class ScenarioStep:
     """One entry of the schedule. Exactly one of `at_s`, `after_s` and `every_s` is set."""
 
     fault: Fault
@@ -115,7 +115,7 @@ class Scenario:
     """The only engine that the scenario supports, or an empty string if it supports all engines."""
     duration_s: float = DURATION_S_DEFAULT
     load: Load = Load()
-    schedule: tuple[Step, ...] = ()
+    schedule: tuple[ScenarioStep, ...] = ()
     random: RandomFaults | None = None
     expect: Expectations = Expectations()
 

@@ -32,7 +32,7 @@ from quorate.testkit.chaos.scenario import (
     Load,
     RandomFaults,
     Scenario,
-    Step,
+    ScenarioStep,
 )
 from quorate.testkit.chaos.schedule import ends_s
 from quorate.testkit.chaos.yaml_tree import BadScenario, YamlValue, parse_yaml
@@ -177,7 +177,7 @@ def _load(node: YamlValue) -> Load:
     return made
 
 
-def _schedule(node: YamlValue, nodes: tuple[str, ...], duration_s: float) -> tuple[Step, ...]:
+def _schedule(node: YamlValue, nodes: tuple[str, ...], duration_s: float) -> tuple[ScenarioStep, ...]:
     steps = [_step(each, nodes, first=at == 0) for at, each in enumerate(node.items())]
     if not steps:
         raise node.error("expected at least one step, such as `- {at: 2s, for: 3s, fault: isolate leader}`")
@@ -194,7 +194,7 @@ def _schedule(node: YamlValue, nodes: tuple[str, ...], duration_s: float) -> tup
     return tuple(steps)
 
 
-def _step(node: YamlValue, nodes: tuple[str, ...], *, first: bool) -> Step:
+def _step(node: YamlValue, nodes: tuple[str, ...], *, first: bool) -> ScenarioStep:
     given = node.fields(*STEP_FIELDS, needed=("fault",))
     when = [name for name in ("at", "after", "every") if name in given]
     if len(when) != 1:
@@ -212,7 +212,7 @@ def _step(node: YamlValue, nodes: tuple[str, ...], *, first: bool) -> Step:
                 f"the `every` interval must be at least the fault's duration of {for_s:g}s, got {moment['every']:g}s; otherwise the "
                 "repetitions would overlap"
             )
-    return Step(
+    return ScenarioStep(
         _fault(given["fault"], nodes),
         given["fault"].text(),
         for_s,

@@ -13,7 +13,7 @@ from random import Random as Dice
 
 from quorate.errors import QuorateError
 from quorate.testkit.chaos.faults.kinds import Fault
-from quorate.testkit.chaos.scenario import RandomFaults, Scenario, Step
+from quorate.testkit.chaos.scenario import RandomFaults, Scenario, ScenarioStep
 from quorate.units import format_duration
 
 FAULTS_MAX = 5_000
@@ -72,7 +72,7 @@ def schedule(scenario: Scenario, seed: int, duration_s: float) -> list[PlannedFa
     return _align_with_end(plan, duration_s)
 
 
-def ends_s(steps: Sequence[Step]) -> list[float]:
+def ends_s(steps: Sequence[ScenarioStep]) -> list[float]:
     """Returns the end time of each step's first occurrence. The time is infinite if the step never starts because it follows a step that
     repeats forever.
     """
@@ -101,7 +101,7 @@ def _align_with_end(plan: list[PlannedFault], duration_s: float) -> list[Planned
     return plan[:first] + [replace(planned, at_s=round(planned.at_s + later_s, 3)) for planned in plan[first:]]
 
 
-def _plan_steps(steps: Sequence[Step], duration_s: float) -> list[PlannedFault]:
+def _plan_steps(steps: Sequence[ScenarioStep], duration_s: float) -> list[PlannedFault]:
     """Plans the scenario's steps. A step that has an `every` field repeats at its own interval. The remaining steps repeat as one sequence
     for as long as the whole sequence fits in the remaining time.
     """

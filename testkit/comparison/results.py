@@ -42,7 +42,7 @@ SPLIT_BRAIN_NODES = 5
 
 
 @dataclass(frozen=True, slots=True)
-class Row:
+class ComparisonRow:
     """One row of the table."""
 
     key: str
@@ -63,7 +63,7 @@ class Section:
 
     title: str
     about: str
-    rows: tuple[Row, ...]
+    rows: tuple[ComparisonRow, ...]
 
 
 def shape_key(name: str) -> str:
@@ -76,46 +76,46 @@ WRITE = Section(
     f"byte counts include framing. {TEXTBOOK} is Raft with AppendEntries for everything, whereas Quorate's Raft has separate "
     "messages for heartbeats and commit notices.",
     (
-        Row("write.messages", "messages for a single write"),
-        Row("write.kinds", "message types"),
-        Row("write.bytes", "bytes for a single write", "B"),
-        Row("write.fsyncs", "fsyncs on all nodes"),
-        Row("write.delays", "message delays from proposal to commit, at the leader"),
-        Row("write.fsyncs_before", "fsyncs on the critical path"),
-        Row("write.delays.other", "message delays, proposed at another node"),
-        Row("write.other", "a proposal at another node is handled by"),
-        Row("both.delays", "message delays for the later of two concurrent proposals"),
-        Row("both.messages", "messages for both proposals"),
-        Row("both.fsyncs", "fsyncs for both proposals"),
-        Row("everywhere.rate", f"writes per second from {WRITERS} clients on all nodes (1 ms per message and fsync)", "/s"),
-        Row("everywhere.p99", "p99 latency of those writes", "ms", 1),
-        *(Row(f"batch.messages.{count}", f"messages per write, {count} in flight", "", 3) for count in IN_FLIGHT[1:]),
-        *(Row(f"batch.bytes.{count}", f"bytes per write, {count} in flight", "B", 1) for count in IN_FLIGHT[1:]),
-        *(Row(f"batch.fsyncs.{count}", f"fsyncs per write, {count} in flight", "", 3) for count in IN_FLIGHT[1:]),
+        ComparisonRow("write.messages", "messages for a single write"),
+        ComparisonRow("write.kinds", "message types"),
+        ComparisonRow("write.bytes", "bytes for a single write", "B"),
+        ComparisonRow("write.fsyncs", "fsyncs on all nodes"),
+        ComparisonRow("write.delays", "message delays from proposal to commit, at the leader"),
+        ComparisonRow("write.fsyncs_before", "fsyncs on the critical path"),
+        ComparisonRow("write.delays.other", "message delays, proposed at another node"),
+        ComparisonRow("write.other", "a proposal at another node is handled by"),
+        ComparisonRow("both.delays", "message delays for the later of two concurrent proposals"),
+        ComparisonRow("both.messages", "messages for both proposals"),
+        ComparisonRow("both.fsyncs", "fsyncs for both proposals"),
+        ComparisonRow("everywhere.rate", f"writes per second from {WRITERS} clients on all nodes (1 ms per message and fsync)", "/s"),
+        ComparisonRow("everywhere.p99", "p99 latency of those writes", "ms", 1),
+        *(ComparisonRow(f"batch.messages.{count}", f"messages per write, {count} in flight", "", 3) for count in IN_FLIGHT[1:]),
+        *(ComparisonRow(f"batch.bytes.{count}", f"bytes per write, {count} in flight", "B", 1) for count in IN_FLIGHT[1:]),
+        *(ComparisonRow(f"batch.fsyncs.{count}", f"fsyncs per write, {count} in flight", "", 3) for count in IN_FLIGHT[1:]),
     ),
 )
 IDLE = Section(
     "Idle cluster",
     "The traffic of 3 nodes without clients.",
     (
-        Row("idle.messages", "messages per second", "/s", 1),
-        Row("idle.bytes", "bytes per second", "B/s"),
-        Row("idle.kinds", "message types"),
+        ComparisonRow("idle.messages", "messages per second", "/s", 1),
+        ComparisonRow("idle.bytes", "bytes per second", "B/s"),
+        ComparisonRow("idle.kinds", "message types"),
     ),
 )
 READS = Section(
     "Reads",
     "The cost of linearizable reads and lease reads. A local read is free on every engine, but it may return stale data.",
     (
-        Row("read.promise", "a linearizable read is confirmed by"),
-        Row("read.delays", "message delays, read at the leader"),
-        Row("read.messages", "messages"),
-        Row("read.delays.other", "message delays, read at another node"),
-        Row("read.messages.other", "messages"),
-        Row("read.fsyncs", "fsyncs"),
-        Row("read.beside", "fsyncs that a read waits for right after a write"),
-        Row("lease.messages", "messages for a lease read at the leader"),
-        Row("lease.bound", "lease duration, during which clock drift must be bounded", "ms"),
+        ComparisonRow("read.promise", "a linearizable read is confirmed by"),
+        ComparisonRow("read.delays", "message delays, read at the leader"),
+        ComparisonRow("read.messages", "messages"),
+        ComparisonRow("read.delays.other", "message delays, read at another node"),
+        ComparisonRow("read.messages.other", "messages"),
+        ComparisonRow("read.fsyncs", "fsyncs"),
+        ComparisonRow("read.beside", "fsyncs that a read waits for right after a write"),
+        ComparisonRow("lease.messages", "messages for a lease read at the leader"),
+        ComparisonRow("lease.bound", "lease duration, during which clock drift must be bounded", "ms"),
     ),
 )
 ELECTION = Section(
@@ -126,10 +126,10 @@ ELECTION = Section(
         row
         for case, words in CRASHES.items()
         for row in (
-            Row(f"election.{case}.ms", f"{words}: time to elect a leader", "ms", 0, True),
-            Row(f"election.{case}.served", f"{words}: time to the first write", "ms", 0, True),
-            Row(f"election.{case}.messages", f"{words}: messages to elect a leader", "", 0, True),
-            Row(f"election.{case}.attempts", f"{words}: election attempts", "", 0, True),
+            ComparisonRow(f"election.{case}.ms", f"{words}: time to elect a leader", "ms", 0, True),
+            ComparisonRow(f"election.{case}.served", f"{words}: time to the first write", "ms", 0, True),
+            ComparisonRow(f"election.{case}.messages", f"{words}: messages to elect a leader", "", 0, True),
+            ComparisonRow(f"election.{case}.attempts", f"{words}: election attempts", "", 0, True),
         )
     ),
 )
@@ -143,8 +143,8 @@ LAGGING = Section(
         for nodes in LAG_NODES
         for lag in LAGS
         for row in (
-            Row(f"lag.{nodes}.{lag}.served", f"{nodes} nodes, {lag:,} behind: election to first write", "ms", 1, True),
-            Row(f"lag.{nodes}.{lag}.aligned", f"{nodes} nodes, {lag:,} behind: election to follower caught up", "ms", 1, True),
+            ComparisonRow(f"lag.{nodes}.{lag}.served", f"{nodes} nodes, {lag:,} behind: election to first write", "ms", 1, True),
+            ComparisonRow(f"lag.{nodes}.{lag}.aligned", f"{nodes} nodes, {lag:,} behind: election to follower caught up", "ms", 1, True),
         )
     ),
 )
@@ -155,9 +155,9 @@ CATCH_UP = Section(
         row
         for way, words in (("log", "from the log"), ("snapshot", "from a snapshot"))
         for row in (
-            Row(f"catch.{way}.ms", f"{words}: time", "ms", 0, True),
-            Row(f"catch.{way}.messages", f"{words}: messages", "", 0, True),
-            Row(f"catch.{way}.kib", f"{words}: data sent", "KiB", 0, True),
+            ComparisonRow(f"catch.{way}.ms", f"{words}: time", "ms", 0, True),
+            ComparisonRow(f"catch.{way}.messages", f"{words}: messages", "", 0, True),
+            ComparisonRow(f"catch.{way}.kib", f"{words}: data sent", "KiB", 0, True),
         )
     ),
 )
@@ -166,33 +166,33 @@ PARTITIONS = Section(
     "Links stay cut for 20 s, or twenty election timeouts. Every 50 ms, a client that can reach all nodes sends a write to "
     "each node that claims to be the leader.",
     (
-        Row("cut.disks", f"{LEADER_ISOLATED.name}: minimum disks holding an acknowledged write"),
+        ComparisonRow("cut.disks", f"{LEADER_ISOLATED.name}: minimum disks holding an acknowledged write"),
         *(
             row
             for shape in SHAPES
             for row in (
-                Row(f"cut.{shape_key(shape.name)}.available", f"{shape.name} ({shape.nodes} nodes): availability", "%", 0),
-                Row(f"cut.{shape_key(shape.name)}.gap", f"{shape.name}: longest gap", "ms", 0),
-                Row(f"cut.{shape_key(shape.name)}.changes", f"{shape.name}: leader changes", "", 0),
-                Row(f"cut.{shape_key(shape.name)}.leader", f"{shape.name}: final leader"),
+                ComparisonRow(f"cut.{shape_key(shape.name)}.available", f"{shape.name} ({shape.nodes} nodes): availability", "%", 0),
+                ComparisonRow(f"cut.{shape_key(shape.name)}.gap", f"{shape.name}: longest gap", "ms", 0),
+                ComparisonRow(f"cut.{shape_key(shape.name)}.changes", f"{shape.name}: leader changes", "", 0),
+                ComparisonRow(f"cut.{shape_key(shape.name)}.leader", f"{shape.name}: final leader"),
             )
         ),
     ),
 )
 
 
-def _live_rows(section: str, operations: str, each: str) -> tuple[Row, ...]:
+def _live_rows(section: str, operations: str, each: str) -> tuple[ComparisonRow, ...]:
     """Returns the table rows for measurements on live nodes. `operations` and `each` are the plural and singular names of the operation."""
     return (
-        *(Row(f"{section}.rate.{count}", f"{operations} per second, {count} in flight", "/s") for count in IN_FLIGHT),
-        *(Row(f"{section}.ratio.{count}", f"throughput relative to Raft, {count} in flight", "x", 2) for count in IN_FLIGHT),
-        *(Row(f"{section}.p50.{count}", f"p50 latency, {count} in flight", "ms", 2) for count in IN_FLIGHT),
-        *(Row(f"{section}.p99.{count}", f"p99 latency, {count} in flight", "ms", 2) for count in IN_FLIGHT),
-        *(Row(f"{section}.messages.{count}", f"peer messages per {each}, {count} in flight", "", 2) for count in IN_FLIGHT),
-        *(Row(f"{section}.bytes.{count}", f"peer bytes per {each}, {count} in flight", "B") for count in IN_FLIGHT),
-        *(Row(f"{section}.fsyncs.{count}", f"fsyncs per {each} (all nodes), {count} in flight", "", 3) for count in IN_FLIGHT),
-        *(Row(f"{section}.log.{count}", f"bytes logged per {each} (all nodes), {count} in flight", "B") for count in IN_FLIGHT),
-        Row(f"{section}.gap", f"kill -9 of the leader under load: longest gap between {operations}", "ms"),
+        *(ComparisonRow(f"{section}.rate.{count}", f"{operations} per second, {count} in flight", "/s") for count in IN_FLIGHT),
+        *(ComparisonRow(f"{section}.ratio.{count}", f"throughput relative to Raft, {count} in flight", "x", 2) for count in IN_FLIGHT),
+        *(ComparisonRow(f"{section}.p50.{count}", f"p50 latency, {count} in flight", "ms", 2) for count in IN_FLIGHT),
+        *(ComparisonRow(f"{section}.p99.{count}", f"p99 latency, {count} in flight", "ms", 2) for count in IN_FLIGHT),
+        *(ComparisonRow(f"{section}.messages.{count}", f"peer messages per {each}, {count} in flight", "", 2) for count in IN_FLIGHT),
+        *(ComparisonRow(f"{section}.bytes.{count}", f"peer bytes per {each}, {count} in flight", "B") for count in IN_FLIGHT),
+        *(ComparisonRow(f"{section}.fsyncs.{count}", f"fsyncs per {each} (all nodes), {count} in flight", "", 3) for count in IN_FLIGHT),
+        *(ComparisonRow(f"{section}.log.{count}", f"bytes logged per {each} (all nodes), {count} in flight", "B") for count in IN_FLIGHT),
+        ComparisonRow(f"{section}.gap", f"kill -9 of the leader under load: longest gap between {operations}", "ms"),
     )
 
 
@@ -214,17 +214,20 @@ FAILOVER = Section(
     "nodes follow the same new leader. A message and an fsync each take 1 ms. The engines wait for the old leader's lease to "
     "expire, and bully waits for a response to time out.",
     (
-        *(Row(f"succession.ms.{nodes}", f"{nodes} nodes: time until all agree", "ms", 0, worst=True) for nodes in CLUSTER_SIZES),
-        *(Row(f"succession.messages.{nodes}", f"{nodes} nodes: messages until all agree", "", 0, worst=True) for nodes in CLUSTER_SIZES),
+        *(ComparisonRow(f"succession.ms.{nodes}", f"{nodes} nodes: time until all agree", "ms", 0, worst=True) for nodes in CLUSTER_SIZES),
+        *(
+            ComparisonRow(f"succession.messages.{nodes}", f"{nodes} nodes: messages until all agree", "", 0, worst=True)
+            for nodes in CLUSTER_SIZES
+        ),
     ),
 )
 SPLIT_BRAIN = Section(
     "Split brain",
     f"In a cluster of {SPLIT_BRAIN_NODES} nodes, the leader and one other node are cut off from the rest for {PARTITION_NS // SECOND} s.",
     (
-        Row("rivalry.ms", "time with more than one leader", "ms", 0, worst=True),
-        Row("rivalry.any", "two leaders at once"),
-        Row("rivalry.in_one_epoch", "two indistinguishable leaders in the same epoch"),
+        ComparisonRow("rivalry.ms", "time with more than one leader", "ms", 0, worst=True),
+        ComparisonRow("rivalry.any", "two leaders at once"),
+        ComparisonRow("rivalry.in_one_epoch", "two indistinguishable leaders in the same epoch"),
     ),
 )
 ELECTIONS = (FAILOVER, SPLIT_BRAIN)
@@ -275,12 +278,12 @@ class Results:
         cell = self.get(key, engine)
         return cell if isinstance(cell, Measurement) else None
 
-    def columns(self, rows: Iterable[Row] | None = None) -> tuple[str, ...]:
+    def columns(self, rows: Iterable[ComparisonRow] | None = None) -> tuple[str, ...]:
         """Returns the engines, followed by the REFERENCES that were measured. If `rows` is given, only those rows are considered."""
         keys = list(self.cells) if rows is None else [row.key for row in rows]
         return (*self.engines, *(name for name in REFERENCES if any(name in self.cells.get(key, {}) for key in keys)))
 
-    def sections(self) -> Iterator[tuple[Section, list[Row]]]:
+    def sections(self) -> Iterator[tuple[Section, list[ComparisonRow]]]:
         """Yields each section that has measurements, with its measured rows."""
         for section in self.about:
             rows = [row for row in section.rows if self.cells.get(row.key)]

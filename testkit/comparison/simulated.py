@@ -83,7 +83,7 @@ class Effort:
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
+class Trial:
     """One measurement of one engine. A step can be sent to another process."""
 
     engine: str
@@ -102,45 +102,45 @@ class Step:
         return f"{self.name} {self.argument}".rstrip()
 
 
-def steps(names: tuple[str, ...], effort: Effort) -> list[Step]:
+def steps(names: tuple[str, ...], effort: Effort) -> list[Trial]:
     """Returns all measurement steps of a run, longest first, so that no CPU core sits idle near the end."""
-    made = [Step(PAXOS, "basic", effort, 0.1)]
+    made = [Trial(PAXOS, "basic", effort, 0.1)]
     for name in names:
-        made.append(Step(name, "commits", effort, 1.0))
-        made += [Step(name, "partition", effort, 0.5 * min(effort.seeds, effort.shape_seeds_max), shape.name) for shape in SHAPES]
-        made += [Step(name, "catch-up", effort, 1.5 * min(effort.seeds, effort.heavy_seeds_max), way) for way in ("log", "snapshot")]
-        made += [Step(name, "election", effort, 0.03 * effort.seeds, f"{way} {nodes}") for way in ("closed", "silent") for nodes in (3, 5)]
+        made.append(Trial(name, "commits", effort, 1.0))
+        made += [Trial(name, "partition", effort, 0.5 * min(effort.seeds, effort.shape_seeds_max), shape.name) for shape in SHAPES]
+        made += [Trial(name, "catch-up", effort, 1.5 * min(effort.seeds, effort.heavy_seeds_max), way) for way in ("log", "snapshot")]
+        made += [Trial(name, "election", effort, 0.03 * effort.seeds, f"{way} {nodes}") for way in ("closed", "silent") for nodes in (3, 5)]
         for nodes in LAG_NODES:
-            made += [Step(name, "lag", effort, (0.05 + 6e-5 * lag) * len(effort.lag_seeds(lag)), f"{nodes} {lag}") for lag in effort.lags]
+            made += [Trial(name, "lag", effort, (0.05 + 6e-5 * lag) * len(effort.lag_seeds(lag)), f"{nodes} {lag}") for lag in effort.lags]
     if REFERENCE in names:
         made += _textbook(effort)
     return sorted(made, key=lambda step: -step.weight)
 
 
-def _textbook(effort: Effort) -> Iterator[Step]:
+def _textbook(effort: Effort) -> Iterator[Trial]:
     """Yields the measurements in which textbook Raft differs from Quorate's Raft.
 
     Textbook Raft takes seconds to backtrack through a log, so the measurements with a lagging follower use only a few seeds.
     """
-    yield Step(TEXTBOOK, "commits", effort, 1.0)
+    yield Trial(TEXTBOOK, "commits", effort, 1.0)
     few = replace(effort, lag_seeds_max=SAMPLES_MIN)
     for nodes in LAG_NODES:
         for lag in effort.lags:
             if lag <= TEXTBOOK_LAG_MAX:
-                yield Step(TEXTBOOK, "lag", few, (0.05 + 1.5e-3 * lag) * len(few.lag_seeds(lag)), f"{nodes} {lag}")
+                yield Trial(TEXTBOOK, "lag", few, (0.05 + 1.5e-3 * lag) * len(few.lag_seeds(lag)), f"{nodes} {lag}")
 
 
-def election_steps(names: tuple[str, ...], effort: Effort) -> list[Step]:
+def election_steps(names: tuple[str, ...], effort: Effort) -> list[Trial]:
     """Returns the steps of `quorate compare --elections`. `names` may include both consensus engines and textbook election algorithms."""
-    made = [Step(name, "rivalry", effort, 0.1 * min(effort.seeds, effort.shape_seeds_max)) for name in names]
+    made = [Trial(name, "rivalry", effort, 0.1 * min(effort.seeds, effort.shape_seeds_max)) for name in names]
     for nodes in CLUSTER_SIZES:
         seeds = min(effort.seeds, effort.crowd_seeds_max) if nodes == CLUSTER_SIZES[-1] else effort.seeds
         few = replace(effort, seeds=seeds)
-        made += [Step(name, "succession", few, 0.001 * nodes**2 * seeds, str(nodes)) for name in names]
+        made += [Trial(name, "succession", few, 0.001 * nodes**2 * seeds, str(nodes)) for name in names]
     return sorted(made, key=lambda step: -step.weight)
 
 
-def run(step: Step) -> tuple[Cells, list[str]]:
+def run(step: Trial) -> tuple[Cells, list[str]]:
     """Runs one measurement step. Returns a pair: the measured table cells, and the reasons why any cells are missing."""
     if step.name == "basic":
         return dict(_costs("write", basic(paxos_bytes))), []
@@ -156,7 +156,7 @@ def run(step: Step) -> tuple[Cells, list[str]]:
         return {}, [f"an invariant was violated during the measurement: {violation}"]
 
 
-def _keys(step: Step) -> list[str]:
+def _keys(step: Trial) -> list[str]:
     """Returns the keys of the rows that an election step fills."""
     first, second = step.argument.split()
     if step.name == "election":
@@ -177,7 +177,7 @@ def format_kinds(kinds: dict[str, int]) -> str:
     return ", ".join(f"{count} {kind}" for kind, count in kinds.items()) or "none"
 
 
-def _commits(one: SimulatedEngine, step: Step) -> Iterator[tuple[str, Cell]]:
+def _commits(one: SimulatedEngine, step: Trial) -> Iterator[tuple[str, Cell]]:
     """Measures the cost of writes and reads."""
     engine, options = one.engine, one.options
 
@@ -220,7 +220,7 @@ def _reads(one: SimulatedEngine, read: Cost, elsewhere: Cost, lease: Cost) -> It
     yield "lease.bound", exact(ticks * TICK_MS) if ticks else "no lease"
 
 
-def _election(one: SimulatedEngine, step: Step) -> Iterator[tuple[str, Cell]]:
+def _election(one: SimulatedEngine, step: Trial) -> Iterator[tuple[str, Cell]]:
     way, nodes = step.argument.split()
     found = [
         crash(one.engine, one.options, wire_bytes, seed, nodes=int(nodes), closes=way == "closed") for seed in range(step.effort.seeds)
@@ -232,7 +232,7 @@ def _election(one: SimulatedEngine, step: Step) -> Iterator[tuple[str, Cell]]:
     yield f"{key}.attempts", of(each.attempts for each in found)
 
 
-def _lag(one: SimulatedEngine, step: Step) -> Iterator[tuple[str, Cell]]:
+def _lag(one: SimulatedEngine, step: Trial) -> Iterator[tuple[str, Cell]]:
     nodes, lag = map(int, step.argument.split())
     found: list[Election] = [
         crash_with_lag(one.engine, one.options, wire_bytes, seed, nodes=nodes, lag=lag) for seed in step.effort.lag_seeds(lag)
@@ -241,7 +241,7 @@ def _lag(one: SimulatedEngine, step: Step) -> Iterator[tuple[str, Cell]]:
     yield f"lag.{nodes}.{lag}.aligned", of((each.aligned_ns - each.elected_ns) / MILLISECOND for each in found)
 
 
-def _catch_up(one: SimulatedEngine, step: Step) -> Iterator[tuple[str, Cell]]:
+def _catch_up(one: SimulatedEngine, step: Trial) -> Iterator[tuple[str, Cell]]:
     seeds = range(min(step.effort.seeds, step.effort.heavy_seeds_max))
     by_snapshot, lag = step.argument == "snapshot", step.effort.catch_up_lag
     found = [catch_up(one.engine, one.options, wire_bytes, seed, by_snapshot=by_snapshot, lag=lag) for seed in seeds]
@@ -250,7 +250,7 @@ def _catch_up(one: SimulatedEngine, step: Step) -> Iterator[tuple[str, Cell]]:
     yield f"catch.{step.argument}.kib", of(each.bytes / 1024 for each in found)
 
 
-def _partition(one: SimulatedEngine, step: Step) -> Iterator[tuple[str, Cell]]:
+def _partition(one: SimulatedEngine, step: Trial) -> Iterator[tuple[str, Cell]]:
     [shape] = [shape for shape in SHAPES if shape.name == step.argument]
     seeds = range(min(step.effort.seeds, step.effort.shape_seeds_max))
     found = [measure_partition(one.engine, one.options, wire_bytes, seed, shape) for seed in seeds]
@@ -267,13 +267,13 @@ def _partition(one: SimulatedEngine, step: Step) -> Iterator[tuple[str, Cell]]:
     )
 
 
-def _failover(step: Step) -> Iterator[tuple[str, Cell]]:
+def _failover(step: Trial) -> Iterator[tuple[str, Cell]]:
     found = [measure_failover(election_cluster(step.engine, seed, nodes=int(step.argument)), seed) for seed in range(step.effort.seeds)]
     yield f"succession.ms.{step.argument}", of(each.took_ns / MILLISECOND for each in found)
     yield f"succession.messages.{step.argument}", of(each.messages for each in found)
 
 
-def _split_brain(step: Step) -> Iterator[tuple[str, Cell]]:
+def _split_brain(step: Trial) -> Iterator[tuple[str, Cell]]:
     seeds = range(min(step.effort.seeds, step.effort.shape_seeds_max))
     found = [measure_split_brain(election_cluster(step.engine, seed, nodes=SPLIT_BRAIN_NODES), seed) for seed in seeds]
     yield "rivalry.ms", of(each.together_ns / MILLISECOND for each in found)
@@ -281,8 +281,8 @@ def _split_brain(step: Step) -> Iterator[tuple[str, Cell]]:
     yield "rivalry.in_one_epoch", "yes" if any(each.in_one_epoch for each in found) else "no"
 
 
-_ELECTION_MEASURES: dict[str, Callable[[Step], Iterator[tuple[str, Cell]]]] = {"succession": _failover, "rivalry": _split_brain}
-_MEASURES: dict[str, Callable[[SimulatedEngine, Step], Iterator[tuple[str, Cell]]]] = {
+_ELECTION_MEASURES: dict[str, Callable[[Trial], Iterator[tuple[str, Cell]]]] = {"succession": _failover, "rivalry": _split_brain}
+_MEASURES: dict[str, Callable[[SimulatedEngine, Trial], Iterator[tuple[str, Cell]]]] = {
     "commits": _commits,
     "election": _election,
     "lag": _lag,
@@ -294,18 +294,18 @@ _MEASURES: dict[str, Callable[[SimulatedEngine, Step], Iterator[tuple[str, Cell]
 class StepWorker:
     """The `Work` implementation that runs measurement steps in a worker process."""
 
-    def begin(self) -> Callable[[Step], tuple[Cells, list[str]]]:
+    def begin(self) -> Callable[[Trial], tuple[Cells, list[str]]]:
         gc.freeze()
         gc.set_threshold(*GC_THRESHOLDS)
         return run
 
-    def describe(self, step: Step) -> str:
+    def describe(self, step: Trial) -> str:
         return step.words
 
 
-def simulate(steps: Sequence[Step], results: Results, show: ShowProgress, workers: int | None = None) -> None:
+def simulate(steps: Sequence[Trial], results: Results, show: ShowProgress, workers: int | None = None) -> None:
     """Runs all steps and stores their measurements in `results`."""
-    found: dict[Step, tuple[Cells, list[str]]] = {}
+    found: dict[Trial, tuple[Cells, list[str]]] = {}
     done = 0.0
     with _run_all(steps, min(workers or usable_core_count(), len(steps))) as answers:
         for step, answer in answers:
@@ -328,7 +328,7 @@ def simulate(steps: Sequence[Step], results: Results, show: ShowProgress, worker
 
 
 @contextmanager
-def _run_all(steps: Sequence[Step], workers: int) -> Iterator[Iterator[tuple[Step, tuple[Cells, list[str]]]]]:
+def _run_all(steps: Sequence[Trial], workers: int) -> Iterator[Iterator[tuple[Trial, tuple[Cells, list[str]]]]]:
     """Yields an iterator over the steps and their results, in order of completion. With one worker, the steps run in this process."""
     if workers == 1:
         yield ((step, run(step)) for step in steps)

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from quorate.quantiles import quantile
 from quorate.testkit.comparison.claims import count_verdicts, evaluate, grouped
 from quorate.testkit.comparison.measurements import Cell, Measurement, number
-from quorate.testkit.comparison.results import Claim, Results, Row
+from quorate.testkit.comparison.results import Claim, ComparisonRow, Results
 
 HIGH = 0.95
 NOTHING = "-"
@@ -27,20 +27,20 @@ class Line:
     """True if the cells are numbers rather than text."""
 
 
-def lines_of(results: Results, rows: Iterable[Row]) -> list[Line]:
+def lines_of(results: Results, rows: Iterable[ComparisonRow]) -> list[Line]:
     """Formats the given rows, with one cell for each engine."""
     chosen = list(rows)
     columns = results.columns(chosen)
     return [_line(row, [results.get(row.key, name) for name in columns]) for row in chosen]
 
 
-def _line(row: Row, cells: list[Cell | None]) -> Line:
+def _line(row: ComparisonRow, cells: list[Cell | None]) -> Line:
     tail = "p50 / p95" if row.spread else "median / worst" if row.worst else ""
     unit = ", ".join(filter(None, (row.unit, tail)))
     return Line(row.words, unit, [format_cell(cell, row) for cell in cells], any(isinstance(cell, Measurement) for cell in cells))
 
 
-def format_cell(cell: Cell | None, row: Row) -> str:
+def format_cell(cell: Cell | None, row: ComparisonRow) -> str:
     match cell:
         case None:
             return NOTHING

@@ -17,7 +17,7 @@ from quorate.protocols.shared.sessions import Status, in_session, open_session, 
 from quorate.testkit.engine_simulator.invariants.committed_log import Violation
 from quorate.testkit.engine_simulator.invariants.exactly_once import SAME_ANSWER
 from quorate.testkit.engine_simulator.swarm import Settings
-from quorate.testkit.engine_simulator.world.application import Application, Call
+from quorate.testkit.engine_simulator.world.application import Application, ClientOperation
 from quorate.testkit.engine_simulator.world.policy import PPM
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND, Schedule
 
@@ -90,9 +90,9 @@ class Observer(Protocol):
     number.
     """
 
-    def called(self, process: int, call: Call, now_ns: int) -> None: ...
+    def called(self, process: int, call: ClientOperation, now_ns: int) -> None: ...
 
-    def settled(self, process: int, call: Call, outcome: Outcome, result: object, now_ns: int) -> None: ...
+    def settled(self, process: int, call: ClientOperation, outcome: Outcome, result: object, now_ns: int) -> None: ...
 
 
 class Client:
@@ -106,7 +106,7 @@ class Client:
         """The session ID, or 0 until the session has been opened."""
         self._sequence = 0
         self._mark = 0
-        self._call: Call | None = None
+        self._call: ClientOperation | None = None
         self._kind = ""
         self._uncertain = False
         """True if an earlier attempt of the current call may have taken effect or could still take effect."""
@@ -157,7 +157,7 @@ class Client:
         if not self._workload.servers.request(target, operation):
             self._settled(operation, Outcome.REFUSED, None)
 
-    def _begin(self) -> Call:
+    def _begin(self) -> ClientOperation:
         workload = self._workload
         settings, rng = workload.settings, workload.rng
         if rng.randrange(PPM) < settings.read_ppm:
@@ -173,7 +173,7 @@ class Client:
             workload.observer.called(self._process, call, workload.schedule.now)
         return call
 
-    def _envelope(self, call: Call) -> bytes:
+    def _envelope(self, call: ClientOperation) -> bytes:
         if not self._session:
             return open_session(self._nonce, self._workload.rng.choice(TTL_MS))
         return in_session(self._session, self._sequence, self._mark, call.payload)

@@ -57,7 +57,7 @@ class Process:
         self.context = Context()
         self.context.run(_PROCESS.set, self)
         self.context.run(simulated_process.set, name)
-        self.backlog: list[Call] = []
+        self.backlog: list[ScheduledCallback] = []
         """The callbacks that became due while the process was paused."""
         self.tasks: dict[asyncio.Task[Any], None] = {}
         """The process's tasks. References to the tasks are kept after the process is killed, so that garbage collection does not run the
@@ -95,7 +95,7 @@ class Process:
         self.backlog.clear()
 
 
-class Call(asyncio.TimerHandle):
+class ScheduledCallback(asyncio.TimerHandle):
     """A scheduled callback. Its `process` is None if the simulator itself scheduled the callback."""
 
     __slots__ = ("process",)
@@ -154,7 +154,7 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
 
     def __init__(self, schedule: Schedule) -> None:
         self.schedule = schedule
-        self.ready: deque[Call] = deque()
+        self.ready: deque[ScheduledCallback] = deque()
         self.processes: list[Process] = []
         self.world_tasks: dict[asyncio.Task[Any], None] = {}
         self.call_count = 0
@@ -174,28 +174,28 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
     def time(self) -> float:
         return self.schedule.now / SECOND
 
-    def call_soon(self, callback: Callable[..., object], *args: Any, context: Context | None = None) -> Call:  # type: ignore[override]
-        call = Call(0.0, callback, args, context)
+    def call_soon(self, callback: Callable[..., object], *args: Any, context: Context | None = None) -> ScheduledCallback:  # type: ignore[override]
+        call = ScheduledCallback(0.0, callback, args, context)
         if not self._is_closed:
             self.ready.append(call)
         return call
 
     call_soon_threadsafe = call_soon  # type: ignore[assignment]  # There are no other threads.
 
-    def call_later(self, delay: float, callback: Callable[..., object], *args: Any, context: Context | None = None) -> Call:  # type: ignore[override]
+    def call_later(self, delay: float, callback: Callable[..., object], *args: Any, context: Context | None = None) -> ScheduledCallback:  # type: ignore[override]
         return self.after(max(0, round(delay * SECOND)), callback, *args, context=context)
 
-    def call_at(self, when: float, callback: Callable[..., object], *args: Any, context: Context | None = None) -> Call:  # type: ignore[override]
+    def call_at(self, when: float, callback: Callable[..., object], *args: Any, context: Context | None = None) -> ScheduledCallback:  # type: ignore[override]
         return self.after(max(0, round(when * SECOND) - self.schedule.now), callback, *args, context=context)
 
-    def after(self, delay_ns: int, callback: Callable[..., object], *args: object, context: Context | None = None) -> Call:
+    def after(self, delay_ns: int, callback: Callable[..., object], *args: object, context: Context | None = None) -> ScheduledCallback:
         """Schedules a callback to run after `delay_ns` nanoseconds of virtual time."""
-        call = Call((self.schedule.now + delay_ns) / SECOND, callback, args, context)
+        call = ScheduledCallback((self.schedule.now + delay_ns) / SECOND, callback, args, context)
         if not self._is_closed:
             self.schedule.after(delay_ns, self._due, call)
         return call
 
-    def _due(self, call: Call) -> None:
+    def _due(self, call: ScheduledCallback) -> None:
         if not call._cancelled:
             self.ready.append(call)
 

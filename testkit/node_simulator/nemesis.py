@@ -12,7 +12,7 @@ from random import Random
 from quorate.protocols.core import NodeId
 from quorate.testkit.engine_simulator.faults import shapes
 from quorate.testkit.engine_simulator.faults.link_choices import LINK_FAULTS, Severity, choose
-from quorate.testkit.engine_simulator.faults.shapes import Pair, Step
+from quorate.testkit.engine_simulator.faults.shapes import LinkChange, Pair
 from quorate.testkit.engine_simulator.world.clock import DRIFT_MAX_PPM
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND
 from quorate.testkit.fault_names import NETWORK_FAULTS, NODE_FAULTS, recorded, resolve
@@ -201,7 +201,7 @@ class Nemesis:
         leader = self._cluster.leader()
         return leader is not None and self._cut(shapes.isolate(list(self._cluster.hosts), leader))
 
-    def _step(self, step: Step) -> None:
+    def _step(self, step: LinkChange) -> None:
         if self.on:
             (self._cluster.cut if step.cut else self._cluster.restore)(list(step.pairs))
 

@@ -11,7 +11,7 @@ from quorate.testkit.engine_simulator.world.node import Node
 from quorate.testkit.playground.frames import Frame, cut_links, frame_of
 from quorate.testkit.playground.narration import Before, Narrator
 from quorate.testkit.playground.protocols import PROTOCOLS, engine_of
-from quorate.testkit.playground.script import Script, Step, addressed, verb_of
+from quorate.testkit.playground.script import Script, ScriptStep, addressed, verb_of
 
 EVENTS_MAX = 100_000
 """The number of ticks and deliveries in one run. It keeps a request from occupying the server for more than seconds."""
@@ -110,9 +110,9 @@ def in_small_steps(script: Script, file: str) -> Script:
     except ScenarioError as error:
         raise ScenarioError(f"{file}: {error}") from None
     runs = [Run(variant, script) for variant in script.variants]
-    steps: list[Step] = []
+    steps: list[ScriptStep] = []
     for block in script.steps:
-        parts: list[Step] = [Step([], block.caption)]
+        parts: list[ScriptStep] = [ScriptStep([], block.caption)]
         taken = dict.fromkeys(script.variants, 0)
         for command, line in zip(block.commands, block.lines):
             variant, bare = addressed(command)
@@ -125,7 +125,7 @@ def in_small_steps(script: Script, file: str) -> Script:
                 is_visible = _changes_the_picture(affected, small, f"{file}:{line}") and bool(steps)
                 position = max(taken[run.variant] for run in affected) + is_visible
                 if position > len(parts):
-                    parts.append(Step([], block.caption))
+                    parts.append(ScriptStep([], block.caption))
                 parts[max(position - 1, 0)].commands.append(small)
                 taken.update(dict.fromkeys((run.variant for run in affected), position))
         steps += parts

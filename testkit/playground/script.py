@@ -20,7 +20,7 @@ CAPTION_LENGTH_MAX = 2_000
 
 
 @dataclass(slots=True)
-class Step:
+class ScriptStep:
     """The commands that lead to the next picture."""
 
     commands: list[str]
@@ -34,7 +34,7 @@ class Script:
     """A scenario for one or two variants, each of which is ENGINE or ENGINE:ABLATION. The first step starts the clusters."""
 
     variants: list[str]
-    steps: list[Step]
+    steps: list[ScriptStep]
     title: str = ""
 
     def check(self) -> None:
@@ -97,7 +97,7 @@ def fresh(names: list[str], node_count: int | None = None) -> Script:
     """Returns a script in which the clusters have just started."""
     check_variants(names)
     node_count = node_count or PROTOCOLS[engine_of(names[0])].node_count
-    return Script(names, [Step(combine({name: [cluster_command(name, node_count)] for name in names}))])
+    return Script(names, [ScriptStep(combine({name: [cluster_command(name, node_count)] for name in names}))])
 
 
 def can_run_on(script: Script, names: Sequence[str]) -> bool:
@@ -110,7 +110,7 @@ def for_variants(script: Script, names: list[str]) -> Script:
     """Returns the same actions for other variants, without the captions and expectations, which were written for the old ones."""
     check_variants(names)
 
-    def commands_of(step: Step, position: int) -> list[str]:
+    def commands_of(step: ScriptStep, position: int) -> list[str]:
         name = names[position]
         same_engine = [old for old in (*script.variants[position:], *script.variants) if engine_of(old) == engine_of(name)]
         model = name if name in script.variants else next(iter(same_engine), "")
@@ -122,7 +122,7 @@ def for_variants(script: Script, names: list[str]) -> Script:
                 commands.append(command)
         return commands
 
-    steps = (Step(combine({name: commands_of(step, position) for position, name in enumerate(names)})) for step in script.steps)
+    steps = (ScriptStep(combine({name: commands_of(step, position) for position, name in enumerate(names)})) for step in script.steps)
     return Script(names, [step for step in steps if step.commands])
 
 
@@ -132,14 +132,14 @@ def parse(text: str, file: str, names: Sequence[str] = ()) -> Script:
     The first step is the set-up. It is the first of several blocks if that has a caption, and otherwise only starts the cluster.
     The variants are those of the `engines` command, or else the engine with which the file's name begins, or else `names`.
     """
-    script, step = Script([], []), Step([])
+    script, step = Script([], []), ScriptStep([])
     is_output = False
     for number, line in enumerate([*text.removeprefix("\ufeff").splitlines(), ""], 1):
         line = " ".join(line.split())
         if not line:
             if step.commands:
                 script.steps.append(step)
-                step = Step([])
+                step = ScriptStep([])
             elif not (script.steps or script.title):
                 script.title, step.caption = step.caption, ""
             is_output = False
@@ -161,12 +161,12 @@ def parse(text: str, file: str, names: Sequence[str] = ()) -> Script:
     return script
 
 
-def _separate_set_up(steps: list[Step]) -> None:
+def _separate_set_up(steps: list[ScriptStep]) -> None:
     """Divides the first step after its last `cluster` command."""
     first = steps[0]
     count = max((count for count, command in enumerate(first.commands, 1) if verb_of(command) == "cluster"), default=0)
     if 0 < count < len(first.commands):
-        steps[:1] = [Step(first.commands[part], first.caption, first.lines[part]) for part in (slice(count), slice(count, None))]
+        steps[:1] = [ScriptStep(first.commands[part], first.caption, first.lines[part]) for part in (slice(count), slice(count, None))]
 
 
 def scenario_file(script: Script, outputs: Sequence[Sequence[str]]) -> str:

@@ -18,7 +18,7 @@ from quorate.cluster.client.probe import status
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.errors import BadRequest, QuorateError, Unavailable
 from quorate.testkit.engine_simulator.faults import shapes
-from quorate.testkit.engine_simulator.faults.shapes import Pair, Step
+from quorate.testkit.engine_simulator.faults.shapes import LinkChange, Pair
 from quorate.testkit.proxy.api.payloads import Bridge, FaultPayload, Flapping, Isolate, Minority, OneWay, Partition, Ring, Shape, Swizzle
 from quorate.testkit.proxy.network import CLIENT
 
@@ -47,11 +47,11 @@ async def find_leader(clients: Mapping[str, str]) -> str | None:
 class ShapeSchedule:
     """The times at which the links of a time-varying partition are cut and healed. The first step is at time 0."""
 
-    steps: Sequence[Step]
+    steps: Sequence[LinkChange]
     again_ns: int = 0
     """The period with which the steps repeat, or 0 if they do not repeat."""
 
-    def __iter__(self) -> Iterator[Step]:
+    def __iter__(self) -> Iterator[LinkChange]:
         for turn in count():
             for step in self.steps:
                 yield replace(step, after_ns=turn * self.again_ns + step.after_ns)

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from quorate.clock import NS_PER_S, Cancellable
 from quorate.cluster.client.faults import PERIODS_MAX
 from quorate.errors import BadRequest, Overloaded
-from quorate.testkit.engine_simulator.faults.shapes import Pair, Step
+from quorate.testkit.engine_simulator.faults.shapes import LinkChange, Pair
 from quorate.testkit.proxy.api.payloads import TransactionPayload
 from quorate.testkit.proxy.fault import Fault, no_fault
 from quorate.testkit.proxy.network import ProxyNetwork
@@ -114,7 +114,7 @@ class FaultTransactions:
             self._step(transaction, next(steps), apply=False)
             self._schedule_next(transaction, number, steps)
 
-    def _schedule_next(self, transaction: FaultTransaction, number: int, steps: Iterator[Step]) -> None:
+    def _schedule_next(self, transaction: FaultTransaction, number: int, steps: Iterator[LinkChange]) -> None:
         """Schedules the next step of a time-varying partition."""
         step = next(steps, None)
         if step is None or transaction.began_ns + step.after_ns >= transaction.until_ns:
@@ -126,7 +126,7 @@ class FaultTransactions:
 
         transaction.timers[number] = self._network.timing.call_at(transaction.began_ns + step.after_ns, take)
 
-    def _step(self, transaction: FaultTransaction, step: Step, *, apply: bool = True) -> None:
+    def _step(self, transaction: FaultTransaction, step: LinkChange, *, apply: bool = True) -> None:
         if step.cut:
             transaction.resting.difference_update(step.pairs)
         else:

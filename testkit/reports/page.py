@@ -49,7 +49,7 @@ class CheckedHistory:
 
 
 @dataclass(frozen=True, slots=True)
-class Row:
+class OperationRow:
     """The table row of one operation."""
 
     anchor: str
@@ -96,9 +96,9 @@ class FindingView:
     cycle: Markup
     edges: list[tuple[str, str, str, str]]
     """The (source, kind, target, explanation) of each edge."""
-    rows: list[Row]
-    steps: list[Row]
-    stuck: list[Row]
+    rows: list[OperationRow]
+    steps: list[OperationRow]
+    stuck: list[OperationRow]
 
     @property
     def rows_missing(self) -> int:
@@ -214,14 +214,14 @@ def finding_view(finding: Finding, names: Mapping[int, str], anchor: str) -> Fin
     steps = {index: number for number, index in enumerate(finding.order, 1)}
     stuck = set(finding.stuck)
 
-    def row(index: int) -> Row:
+    def row(index: int) -> OperationRow:
         each, step = finding.operations[index], steps.get(index, 0)
         state = finding.states[step - 1] if 0 < step <= len(finding.states) else ""
         lines = [
             formatting.shorten(part, formatting.CELL_COLUMNS) for part in formatting.operation_lines(each, with_key=each.key != finding.key)
         ]
         after = formatting.shorten(visible(state), formatting.CELL_COLUMNS)
-        return Row(f"{anchor}-{index}", each, lines, names.get(each.called, ""), step, after, index in stuck)
+        return OperationRow(f"{anchor}-{index}", each, lines, names.get(each.called, ""), step, after, index in stuck)
 
     line = timeline.timeline(finding, names, anchor) if finding.operations else None
     return FindingView(

@@ -9,7 +9,7 @@ import pytest
 
 from quorate.clock import unix_ms
 from quorate.errors import BadRequest, QuorateError
-from quorate.transactions.resources import BranchId, BranchResult, ResourceManager, Work
+from quorate.transactions.model.resources import BranchId, BranchResult, ResourceManager, Work
 from tests.support.waiting import PATIENCE_S, doubling, until
 
 COORDINATOR = "c0ffee0000000001"

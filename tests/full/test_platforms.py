@@ -68,7 +68,7 @@ def state_of(pid: int) -> str:
 def test_every_module_imports(system: str, skipped: tuple[str, ...], tmp_path: Path) -> None:
     imported = Imitation(system, tmp_path).python("-c", IMPORT_ALL, *NOT_IMPORTED, *skipped).split()
 
-    assert {"quorate.cluster.embedded", "quorate.transactions.outbox.inbox", "quorate.cli.main"} <= set(imported)
+    assert {"quorate.cluster.embedded", "quorate.transactions.application.outbox.inbox", "quorate.cli.main"} <= set(imported)
 
 
 def test_on_windows_everything_that_needs_a_node_explains_docker(windows: Imitation) -> None:
@@ -244,5 +244,5 @@ def test_a_checkout_without_symbolic_links_builds_a_wheel_that_works(windows: Im
     subprocess.run(build, check=True, capture_output=True)
     zipfile.ZipFile(next(tmp_path.glob("*.whl"))).extractall(tmp_path)
 
-    program = "import quorate.transactions.errors as errors; from quorate import Lock, connect; print(errors.__file__)"
+    program = "import quorate.transactions.model.errors as errors; from quorate import Lock, connect; print(errors.__file__)"
     assert f"{tmp_path}/quorate/transactions/errors.py\n" == windows.python("-c", program)

@@ -111,7 +111,7 @@ def test_a_node_imports_no_command_or_test_kit_and_aiohttp_only_for_a_request_th
 
     assert dict.fromkeys(PAGES, 200) == {path: http_status(cluster, path) for path in PAGES}
     imported = modules_in(cluster.log_path("n1").read_text())
-    assert {"aiohttp", "quorate.cluster.dashboard.page", "quorate.transactions.coordinator.page"} <= imported
+    assert {"aiohttp", "quorate.cluster.dashboard.page", "quorate.transactions.node.page"} <= imported
     assert LAUNCHER == among(imported, ABOVE_NODES)
 
 
@@ -127,7 +127,7 @@ asyncio.run(main())
 """
     imported = imported_by("-c", program)
 
-    assert {"quorate.cluster.node.node", "quorate.primitives.service", "quorate.transactions.coordinator.service"} <= imported
+    assert {"quorate.cluster.node.node", "quorate.primitives.service", "quorate.transactions.node.service"} <= imported
     assert [] == among(imported, ABOVE_NODES)
 
 
@@ -136,7 +136,7 @@ asyncio.run(main())
     [
         ("from quorate import connect", ("quorate.primitives", "quorate.transactions", "xxhash")),
         ("from quorate import Election, Lock, Queue", ("quorate.transactions",)),
-        ("from quorate.transactions import Coordinator", ("quorate.primitives", "quorate.transactions.coordinator.service")),
+        ("from quorate.transactions import Coordinator", ("quorate.primitives", "quorate.transactions.node.service")),
     ],
 )
 def test_a_client_imports_neither_the_server_nor_the_command_line(statement: str, also_forbidden: tuple[str, ...]) -> None:

@@ -150,7 +150,7 @@ class Plan:
 
     def complete(self, *, vote_no: str | None, crash_at: CrashPoint | None, recover: str | None) -> None:
         """Adds the failures, and checks the plan as a whole."""
-        from quorate.transactions.records import GID_LENGTH, is_gid
+        from quorate.transactions.model.records import GID_LENGTH, is_gid
 
         names = list(DEMO_TRANSFER) if self.is_demo else [*self.keys, *self.servers]
         if not names:

@@ -15,7 +15,7 @@ from typing import ClassVar, Final
 from mypy_extensions import mypyc_attr
 
 from quorate.cluster.etcd import status
-from quorate.cluster.etcd.calls import WAITING_METHODS, Call
+from quorate.cluster.etcd.calls import WAITING_METHODS, EtcdCall
 from quorate.cluster.etcd.messages import Message, Method
 from quorate.cluster.etcd.status import Code, RpcError
 from quorate.cluster.etcd.transport.connection import Connection
@@ -67,14 +67,14 @@ _OK: Final = Code.OK
 
 
 @mypyc_attr(allow_interpreted_subclasses=True)
-class TransportCall(Call):
+class TransportCall(EtcdCall):
     """A call on a connection. A subclass supplies the format of the messages and the flow control."""
 
     MALFORMED: ClassVar[Code]
     """The protocol's status for a request that cannot be decoded."""
 
     def __init__(self, connection: Connection, method: Method, headers: Mapping[bytes, bytes]) -> None:
-        Call.__init__(self, connection, method, headers)
+        EtcdCall.__init__(self, connection, method, headers)
         self._connection = connection
         self._state = RECEIVING
         self.deadline_ms = NEVER

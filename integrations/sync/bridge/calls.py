@@ -45,7 +45,7 @@ INTERRUPT_CHECK_S = 0.25
 in it, such as Dramatiq's time limit, or a signal on Windows.
 """
 
-_caller: ContextVar["Call[Any] | None"] = ContextVar("quorate_caller", default=None)
+_caller: ContextVar["BridgedCall[Any] | None"] = ContextVar("quorate_caller", default=None)
 """In a task, the call that the task is working on."""
 _channel: ContextVar["Channel | None"] = ContextVar("quorate_channel", default=None)
 """In a thread, the channel that `shared_channel` returns."""
@@ -66,7 +66,7 @@ def without_await(text: str) -> str:
     return text.replace("async with", "with").replace("async for", "for").replace("`await ", "`")
 
 
-class Call[T]:
+class BridgedCall[T]:
     """One coroutine that runs on the loop while a thread waits for it."""
 
     __slots__ = (
@@ -99,7 +99,9 @@ class Call[T]:
 
     # In the thread
 
-    def wait(self, start: Callable[["Call[T]", str], object], cancelled: MakeError = _cancelled, on_interrupt: OnInterrupt = None) -> T:
+    def wait(
+        self, start: Callable[["BridgedCall[T]", str], object], cancelled: MakeError = _cancelled, on_interrupt: OnInterrupt = None
+    ) -> T:
         """Calls `start` on the loop, with this call and a name for its task, and waits for the outcome.
 
         If an exception ends the wait, `on_interrupt` is called with it on the loop, before the coroutine is cancelled.
@@ -143,7 +145,7 @@ class Call[T]:
 
     # On the loop
 
-    def _start(self, start: Callable[["Call[T]", str], object], name: str) -> None:
+    def _start(self, start: Callable[["BridgedCall[T]", str], object], name: str) -> None:
         self._is_served = True
         start(self, name)
 
@@ -203,7 +205,7 @@ def run[T](work: Work[T], *, undo: Callable[[T], object] | None = None) -> T:
     """
     runtime = current_runtime()
     runtime.prepare_call()
-    return Call(runtime, work, undo).wait(Call.start_task)
+    return BridgedCall(runtime, work, undo).wait(BridgedCall.start_task)
 
 
 def run_on_loop[T](function: Callable[[], T]) -> T:
@@ -232,8 +234,8 @@ def clean_up(runtime: Runtime, work: Work[object], channel: "Channel | None" = N
     """
     if runtime.is_inherited or sys.is_finalizing():
         return
-    call = Call(runtime, work)
-    runtime.loop.call_soon_threadsafe(Call.start_task if channel is None else channel.receive, call, "cleanup")
+    call = BridgedCall(runtime, work)
+    runtime.loop.call_soon_threadsafe(BridgedCall.start_task if channel is None else channel.receive, call, "cleanup")
     if running_loop() is None:
         call.wait_briefly()
         tracing.restore()  # Cleanup does not pass its context variables back to the thread.
@@ -250,7 +252,7 @@ class Channel:
         self.runtime = runtime
         self.thread = threading.get_ident()
         self.blocks: list[Block] = []
-        self._inbox: deque[Call[Any]] = deque()
+        self._inbox: deque[BridgedCall[Any]] = deque()
         self._task: asyncio.Task[object] | None = None
         self._cancelling_before = 0
         self._wakeup: asyncio.Future[None] | None = None
@@ -286,7 +288,7 @@ class Channel:
                 from_task.extend(_differences(copy_context(), before))
 
         try:
-            return Call(self.runtime, with_context, undo).wait(self.receive, cancelled, on_interrupt)
+            return BridgedCall(self.runtime, with_context, undo).wait(self.receive, cancelled, on_interrupt)
         finally:
             for variable, value in from_task:
                 variable.set(value)
@@ -297,7 +299,7 @@ class Channel:
     def is_cancelled(self) -> bool:
         return self._task is not None and self._task.cancelling() > self._cancelling_before
 
-    def receive(self, call: Call[Any], name: str) -> None:
+    def receive(self, call: BridgedCall[Any], name: str) -> None:
         self._inbox.append(call)
         if self._task is None:
             self._task = self.runtime.spawn(self._serve_blocks(), name)
@@ -389,7 +391,7 @@ class Block:
             return value
 
         def undo(_: T) -> None:
-            channel.receive(Call(channel.runtime, partial(self.leave, asyncio.CancelledError())), "cleanup")
+            channel.receive(BridgedCall(channel.runtime, partial(self.leave, asyncio.CancelledError())), "cleanup")
 
         try:
             return channel.run(enter, cancelled=self._cancelled, undo=undo)

@@ -14,7 +14,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection
 from quorate.errors import BadRequest, QuorateError, Unavailable
 from quorate.sql_engines import first_line
 from quorate.sql_routing import ON_PRIMARY
-from quorate.transactions.sql.sqlalchemy_internals import connection_listeners
+from quorate.transactions.application.sql.sqlalchemy_internals import connection_listeners
 
 _MYSQL = "SELECT concat_ws(':', @@hostname, @@port) AS server, DATABASE() AS `database` FOR UPDATE"  # Proxies send it to the primary.
 PLACES = {

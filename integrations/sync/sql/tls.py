@@ -21,7 +21,7 @@ from sqlalchemy.exc import MissingGreenlet
 from quorate import mysql_tls
 from quorate.errors import BadRequest
 from quorate.sync.sql.comparison import explaining_failure, outside_pool
-from quorate.transactions.sql.sqlalchemy_internals import await_only
+from quorate.transactions.application.sql.sqlalchemy_internals import await_only
 
 LIBPQ_SECURITY = ("ssl", "gss", "krb", "require", "channel_binding", "service")
 """The prefixes of the libpq parameters that protect a login. A service can contain any of the others."""

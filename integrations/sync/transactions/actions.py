@@ -1,4 +1,4 @@
-"""Saga steps, TCC actions and XA actions whose functions are plain functions. transactions/actions/actions.py describes the three kinds."""
+"""Saga steps, TCC actions and XA actions whose functions are plain functions. actions/actions.py describes the three kinds."""
 
 from collections.abc import Callable
 from functools import partial
@@ -10,8 +10,8 @@ from quorate.sync.bridge.wrappers import Attribute, documented_like
 from quorate.sync.transactions.functions import PlainFunction
 from quorate.sync.transactions.lifetime import Declared, Lifetime
 from quorate.sync.transactions.transaction import in_transaction
-from quorate.transactions.actions import actions as aio
-from quorate.transactions.actions.functions import name_of
+from quorate.transactions.application.actions import actions as aio
+from quorate.transactions.application.actions.functions import name_of
 
 Around = Callable[..., object]
 

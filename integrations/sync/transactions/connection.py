@@ -19,9 +19,9 @@ from quorate.loops import running_loop
 from quorate.sync.bridge.calls import shared_channel
 from quorate.sync.bridge.runtime import current_runtime
 from quorate.sync.transactions.transaction import in_transaction, interrupted
-from quorate.transactions.sql.cursors import BufferedCursor
-from quorate.transactions.sql.open_transaction import transaction_of
-from quorate.transactions.sql.sqlalchemy_internals import greenlet_spawn, replace_cursor
+from quorate.transactions.application.sql.cursors import BufferedCursor
+from quorate.transactions.application.sql.open_transaction import transaction_of
+from quorate.transactions.application.sql.sqlalchemy_internals import greenlet_spawn, replace_cursor
 
 INHERITED = "this session was opened before fork() and belongs to the parent process; open another one"
 CLEANUP = ("close", "invalidate", "rollback")

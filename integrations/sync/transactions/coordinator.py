@@ -19,18 +19,18 @@ from quorate.sync.transactions.hooks import HTTPX
 from quorate.sync.transactions.keys import Keys
 from quorate.sync.transactions.lifetime import Declared, Lifetime
 from quorate.sync.transactions.messages import TopicMessage
-from quorate.sync.transactions.sagas import RunnerBlock, Saga, SagaContext
+from quorate.sync.transactions.sagas import Saga, SagaContext, WorkerBlock
 from quorate.sync.transactions.transaction import JoinedTransaction, Transaction, in_transaction
-from quorate.transactions.actions.retries import RetryOptions
-from quorate.transactions.api import coordinator_client as aio
-from quorate.transactions.client.events import TransactionEvent
-from quorate.transactions.client.status import TransactionStatus
-from quorate.transactions.client.transaction import TIMEOUT_S
-from quorate.transactions.errors import Outcome
-from quorate.transactions.log import CALL_TIMEOUT_S
-from quorate.transactions.sagas.api import DEFAULT_DURATION_S
-from quorate.transactions.sagas.runner import CONCURRENCY, SHUTDOWN_TIMEOUT_S
-from quorate.transactions.topics.client.topics import LEASE_S, WINDOW
+from quorate.transactions.application.actions.retries import RetryOptions
+from quorate.transactions.application.api import coordinator as aio
+from quorate.transactions.application.core.events import TransactionEvent
+from quorate.transactions.application.core.status import TransactionStatus
+from quorate.transactions.application.core.transaction import TIMEOUT_S
+from quorate.transactions.application.sagas.api import DEFAULT_DURATION_S
+from quorate.transactions.application.sagas.worker import CONCURRENCY, SHUTDOWN_TIMEOUT_S
+from quorate.transactions.application.topics.topics import LEASE_S, WINDOW
+from quorate.transactions.model.errors import Outcome
+from quorate.transactions.model.log import CALL_TIMEOUT_S
 
 if TYPE_CHECKING:
     import requests
@@ -319,7 +319,7 @@ class Coordinator:
             BadRequest: On entry, if an argument is invalid, no saga is declared, or this coordinator already runs sagas.
             Unavailable: On entry, if this is the coordinator's first use, and the cluster cannot be reached.
         """
-        return RunnerBlock(self._lifetime, concurrency, shutdown_timeout)
+        return WorkerBlock(self._lifetime, concurrency, shutdown_timeout)
 
     # Messages
 

@@ -20,9 +20,9 @@ from quorate.sync.transactions.lifetime import Declared, Lifetime
 from quorate.sync.transactions.outbox import AnyPublisher, Outbox, SessionOrConnection, for_relay, own_connection, privilege_advice
 from quorate.sync.transactions.sessions import ThreadSessions
 from quorate.sync.transactions.transaction import transaction_block
-from quorate.transactions.api import declared_database as aio
-from quorate.transactions.outbox.inbox import inbox_row
-from quorate.transactions.outbox.tables import INBOX
+from quorate.transactions.application.api import database as aio
+from quorate.transactions.application.outbox.inbox import inbox_row
+from quorate.transactions.application.outbox.tables import INBOX
 
 
 class Database[S: orm.Session = orm.Session](Declared[aio.Database[AsyncSession]]):

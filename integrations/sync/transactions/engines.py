@@ -25,13 +25,13 @@ from quorate.sync.bridge.threads import GeventThreads, threads_in_use
 from quorate.sync.sql.comparison import outside_pool
 from quorate.sync.sql.tls import InheritedTls
 from quorate.sync.transactions.sqlite_forks import pause_during_forks
-from quorate.transactions.actions.functions import name_of
-from quorate.transactions.api.coordinator_client import Coordinator
-from quorate.transactions.sql.connections import Connections
-from quorate.transactions.sql.database import SqlDatabase
-from quorate.transactions.sql.mysql_results import refusing_stacked
-from quorate.transactions.sql.psycopg_internals import waits_in_c
-from quorate.transactions.sql.sqlalchemy_internals import connection_listeners, engine_arguments
+from quorate.transactions.application.actions.functions import name_of
+from quorate.transactions.application.api.coordinator import Coordinator
+from quorate.transactions.application.sql.connections import Connections
+from quorate.transactions.application.sql.database import SqlDatabase
+from quorate.transactions.application.sql.mysql_results import refusing_stacked
+from quorate.transactions.application.sql.psycopg_internals import waits_in_c
+from quorate.transactions.application.sql.sqlalchemy_internals import connection_listeners, engine_arguments
 
 Source = str | URL | Engine | AsyncEngine
 

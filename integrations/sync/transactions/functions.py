@@ -10,7 +10,7 @@ from functools import partial
 from quorate.errors import BadRequest
 from quorate.sync.bridge.calls import call_in_thread
 from quorate.sync.bridge.wrappers import check_plain
-from quorate.transactions.actions.functions import Function, call_and_wait
+from quorate.transactions.application.actions.functions import Function, call_and_wait
 
 
 class PlainFunction[T](Function[T]):

@@ -1,4 +1,4 @@
-"""The hooks with which a synchronous HTTP client propagates the current transaction. See transactions/client/http.py for asyncio."""
+"""The hooks with which a synchronous HTTP client propagates the current transaction. See core/http.py for asyncio."""
 
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -6,10 +6,10 @@ from typing import TYPE_CHECKING, Any
 
 from quorate.sync.bridge.runtime import current_runtime
 from quorate.sync.transactions.transaction import in_transaction
-from quorate.transactions.client.calls import invite, invite_from_thread
-from quorate.transactions.client.current import owning_transaction
-from quorate.transactions.client.host import ActionHost
-from quorate.transactions.client.http import read_vote, set_header
+from quorate.transactions.application.core.calls import invite, invite_from_thread
+from quorate.transactions.application.core.current import owning_transaction
+from quorate.transactions.application.core.host import ActionHost
+from quorate.transactions.application.core.http import read_vote, set_header
 
 if TYPE_CHECKING:
     import httpx

@@ -9,7 +9,7 @@ from quorate.sync.bridge.wrappers import Attribute, documented_like, like
 from quorate.sync.client import Lease
 from quorate.sync.transactions.lifetime import Declared
 from quorate.sync.transactions.transaction import in_transaction
-from quorate.transactions.client import keys as aio
+from quorate.transactions.application.core import keys as aio
 
 
 def _transactional[**P, T](method: Callable[Concatenate[aio.Keys, P], Awaitable[T]]) -> Callable[Concatenate["Keys", P], T]:

@@ -21,9 +21,9 @@ from quorate.logs import application_logger
 from quorate.sync.bridge.calls import run
 from quorate.sync.bridge.runtime import ExitStage, current_runtime
 from quorate.sync.bridge.wrappers import Wrapper
-from quorate.transactions.api import coordinator_client as aio
-from quorate.transactions.client.current import open_transaction
-from quorate.transactions.sagas.registry import ALREADY_RUNNING, check_runner_options
+from quorate.transactions.application.api import coordinator as aio
+from quorate.transactions.application.core.current import open_transaction
+from quorate.transactions.application.sagas.registry import ALREADY_RUNNING, check_worker_options
 
 BACKOFF_S = Backoff(0.5, 30.0)
 """The delays between attempts to start in the background. Each failure is logged, so the delay grows until the log stays readable."""
@@ -51,7 +51,7 @@ class Instance:
         self._change: asyncio.Task[None] | None = None
         """The task that is starting or closing the coordinator. All threads wait for the same task, and none of them can cancel it."""
         self._retrying: asyncio.Task[None] | None = None
-        self._start_runner: Callable[[], Awaitable[None]] | None = None
+        self._start_worker: Callable[[], Awaitable[None]] | None = None
         """Set while a block of `run_sagas` is open."""
         track(self)
 
@@ -86,25 +86,25 @@ class Instance:
             raise
         self.state = State.RUNNING
         self._runtime.close_at_exit(ExitStage.SERVICES, self, self.close)
-        if self._start_runner is not None:
-            await self._start_runner()
+        if self._start_worker is not None:
+            await self._start_worker()
 
     @asynccontextmanager
     async def running_sagas(self, concurrency: int, shutdown_timeout: float) -> AsyncIterator[None]:
         """Executes durable sagas whenever the coordinator is running. It may start later, and tests restart it."""
-        check_runner_options(concurrency, shutdown_timeout)
-        if self._start_runner is not None:
+        check_worker_options(concurrency, shutdown_timeout)
+        if self._start_worker is not None:
             raise BadRequest(ALREADY_RUNNING)
         async with AsyncExitStack() as running:
-            self._start_runner = lambda: running.enter_async_context(
+            self._start_worker = lambda: running.enter_async_context(
                 self.coordinator.run_sagas(concurrency=concurrency, shutdown_timeout=shutdown_timeout)
             )
             try:
                 if self.state is State.RUNNING:
-                    await self._start_runner()
+                    await self._start_worker()
                 yield
             finally:
-                self._start_runner = None
+                self._start_worker = None
 
     async def start_in_background(self) -> None:
         self._retrying = self._retrying or self._spawn(self._retry())

@@ -3,7 +3,7 @@
 from typing import Any
 
 from quorate.sync.bridge.wrappers import Attribute, Handle, blocking
-from quorate.transactions.topics.client import topics as aio
+from quorate.transactions.application.topics import topics as aio
 
 
 class TopicMessage(Handle[aio.TopicMessage]):

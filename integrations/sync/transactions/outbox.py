@@ -20,12 +20,12 @@ from quorate.sync.bridge.wrappers import documented_like
 from quorate.sync.transactions.functions import PlainFunction
 from quorate.sync.transactions.lifetime import Declared, Lifetime
 from quorate.sync.transactions.sagas import Saga, SagaRun
-from quorate.transactions.outbox import outbox as aio, publisher as publishers, sagas
-from quorate.transactions.outbox.administration import OutboxStatus
-from quorate.transactions.outbox.message import OutboxMessage
-from quorate.transactions.outbox.privileges import is_missing_privilege, with_privilege_advice
-from quorate.transactions.outbox.tables import OUTBOX, OUTBOX_TABLES, create_now
-from quorate.transactions.sql.connections import Connections
+from quorate.transactions.application.outbox import outbox as aio, publisher as publishers, sagas
+from quorate.transactions.application.outbox.administration import OutboxStatus
+from quorate.transactions.application.outbox.message import OutboxMessage
+from quorate.transactions.application.outbox.privileges import is_missing_privilege, with_privilege_advice
+from quorate.transactions.application.outbox.tables import OUTBOX, OUTBOX_TABLES, create_now
+from quorate.transactions.application.sql.connections import Connections
 
 if TYPE_CHECKING:
     from prometheus_client import CollectorRegistry

@@ -16,9 +16,9 @@ from requests.adapters import BaseAdapter
 from quorate import tracing
 from quorate.errors import BadRequest, QuorateError
 from quorate.sync.transactions.hooks import header_for
-from quorate.transactions.client.calls import record_vote
-from quorate.transactions.client.current import owning_transaction
-from quorate.transactions.header import HEADER
+from quorate.transactions.application.core.calls import record_vote
+from quorate.transactions.application.core.current import owning_transaction
+from quorate.transactions.model.header import HEADER
 
 
 class TransactionAdapter(BaseAdapter):

@@ -1,4 +1,4 @@
-"""Durable sagas whose functions are plain functions. See transactions/sagas/api.py.
+"""Durable sagas whose functions are plain functions. See transactions/application/sagas/api.py.
 
 Invariant: a saga's function and its steps share one worker thread, and its operations run in the task of its execution. A wait unwinds the
 function, and so frees the thread.
@@ -18,8 +18,8 @@ from quorate.sync.transactions.actions import Action
 from quorate.sync.transactions.functions import PlainFunction
 from quorate.sync.transactions.lifetime import Declared, Lifetime
 from quorate.sync.transactions.transaction import in_transaction
-from quorate.transactions.sagas import api as aio
-from quorate.transactions.sagas.status import SagaStatus
+from quorate.transactions.application.sagas import api as aio
+from quorate.transactions.model.sagas.status import SagaStatus
 
 
 class SagaContext(Handle[aio.SagaContext]):
@@ -134,7 +134,7 @@ class _SagaFunction[T](PlainFunction[T]):
             raise RuntimeError("sys.exit() was called in a durable saga") from error
 
 
-class RunnerBlock(GuardedBlock):
+class WorkerBlock(GuardedBlock):
     """The block of `run_sagas`. With `in_background`, entering it does not wait for the cluster."""
 
     def __init__(self, lifetime: Lifetime, concurrency: int, shutdown_timeout: float, *, in_background: bool = False) -> None:

@@ -16,7 +16,7 @@ from quorate import tracing
 from quorate.errors import BadRequest
 from quorate.sync.bridge.calls import shared_channel
 from quorate.sync.transactions.transaction import JoinedTransaction
-from quorate.transactions.errors import RolledBack
+from quorate.transactions.model.errors import RolledBack
 
 STILL_OPEN = (
     "a `coordinator.begin()` or `session()` block was still open when the response started, so its work was rolled back; end the block "

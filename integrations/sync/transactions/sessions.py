@@ -17,10 +17,10 @@ from quorate.errors import BadRequest
 from quorate.sync.bridge.calls import call_in_thread
 from quorate.sync.transactions.connection import ThreadConnection
 from quorate.sync.transactions.transaction import state_of
-from quorate.transactions.client.current import current
-from quorate.transactions.sql.database import ACTION_TIMEOUT_S
-from quorate.transactions.sql.sessions import JOINING, Sessions, refuse_other_connections
-from quorate.transactions.sql.sqlalchemy_internals import greenlet_spawn
+from quorate.transactions.application.core.current import current
+from quorate.transactions.application.sql.database import ACTION_TIMEOUT_S
+from quorate.transactions.application.sql.sessions import JOINING, Sessions, refuse_other_connections
+from quorate.transactions.application.sql.sqlalchemy_internals import greenlet_spawn
 
 
 class _ThreadSession(AsyncSession):

@@ -22,14 +22,14 @@ from quorate.forks import after_fork
 from quorate.sync.bridge.calls import Block, separate_channel, shared_channel
 from quorate.sync.bridge.statements import GuardedBlock
 from quorate.sync.bridge.wrappers import Attribute, Handle, documented_like
-from quorate.transactions.client import joining, transaction
-from quorate.transactions.client.context import TransactionContext
-from quorate.transactions.client.current import current, detached as hiding_transaction, open_transaction
-from quorate.transactions.client.fastapi_dependencies import refuse_threaded_dependency
-from quorate.transactions.client.host import TransactionHost
-from quorate.transactions.client.life_cycle import LifeCycle
-from quorate.transactions.errors import Outcome, RolledBack
-from quorate.transactions.sagas.journal import Suspended
+from quorate.transactions.application.core import joining, transaction
+from quorate.transactions.application.core.context import TransactionContext
+from quorate.transactions.application.core.current import current, detached as hiding_transaction, open_transaction
+from quorate.transactions.application.core.fastapi_dependencies import refuse_threaded_dependency
+from quorate.transactions.application.core.host import TransactionHost
+from quorate.transactions.application.core.life_cycle import LifeCycle
+from quorate.transactions.application.sagas.journal import Suspended
+from quorate.transactions.model.errors import Outcome, RolledBack
 
 after_fork(lambda: current.set(None))
 

@@ -13,11 +13,11 @@ from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 from quorate.errors import BadRequest
 from quorate.sync.bridge.wrappers import check_plain
 from quorate.sync.transactions.serving import CanJoin, RequestTransaction
-from quorate.transactions.client.current import current, on_request_failed, open_transaction
-from quorate.transactions.client.host import ActionHost
-from quorate.transactions.client.http import check_can_join
-from quorate.transactions.errors import RolledBack
-from quorate.transactions.header import HEADER, no_vote
+from quorate.transactions.application.core.current import current, on_request_failed, open_transaction
+from quorate.transactions.application.core.host import ActionHost
+from quorate.transactions.application.core.http import check_can_join
+from quorate.transactions.model.errors import RolledBack
+from quorate.transactions.model.header import HEADER, no_vote
 
 Headers = list[tuple[str, str]]
 

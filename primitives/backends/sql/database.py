@@ -80,7 +80,7 @@ class Head(NamedTuple):
     token_max: int
 
 
-class Row(NamedTuple):
+class ContenderRow(NamedTuple):
     id: str
     token: int
     left_ms: int
@@ -169,7 +169,7 @@ class Database(ABC):
 
     @abstractmethod
     async def heads(self, heads: Sequence[Head]) -> Rows:
-        """Returns the index of a query followed by the fields of a `Row`, for each row and in any order."""
+        """Returns the index of a query followed by the fields of a `ContenderRow`, for each row and in any order."""
 
     async def listen(self, process: str, on_turn: Callable[[str, int, int], None]) -> None:  # noqa: B027
         """Subscribes to the turns of the rows whose IDs begin with `process`, if the server can notify this connection.

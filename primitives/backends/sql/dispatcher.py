@@ -21,7 +21,7 @@ from quorate.errors import Forbidden, QuorateError, Unavailable, recreated
 from quorate.logs import application_logger
 from quorate.primitives.backends.inactivity import inactivity_timeout
 from quorate.primitives.backends.per_loop import PerLoop
-from quorate.primitives.backends.sql.database import REFUSALS, Database, Failure, Leave, Row
+from quorate.primitives.backends.sql.database import REFUSALS, ContenderRow, Database, Failure, Leave
 from quorate.primitives.backends.sql.lane import ATTEMPT_S_MAX, ATTEMPT_S_MIN, BATCH_MAX, Lane
 from quorate.primitives.backends.sql.link import CLOSE_S, Failed, Link, Source
 from quorate.primitives.backends.sql.wait_queue import REMOVED, Entry, WaitQueue
@@ -40,7 +40,7 @@ SWEEP_MS = 60_000
 
 
 @dataclass(eq=False)
-class Call:
+class UnbatchedOperation:
     """An operation that is not batched."""
 
     operation: Callable[[Database], Awaitable[Any]]
@@ -132,7 +132,7 @@ class Dispatcher:
 
     async def call[T](self, operation: Callable[[Database], Awaitable[T]]) -> T:
         """Runs an operation, which is retried if its connection fails."""
-        call = Call(operation, asyncio.Event())
+        call = UnbatchedOperation(operation, asyncio.Event())
         self._request(self._calls, call)
         try:
             await self._wait(call.done, RESPONSE_S, self._calls)
@@ -340,9 +340,9 @@ class Dispatcher:
         heads = [queue.head() for queue in queues]
         if not all(queue.trying for queue in queues):
             await database.listen(self.id, self._on_turn)
-        found: list[list[Row]] = [[] for _ in queues]
+        found: list[list[ContenderRow]] = [[] for _ in queues]
         for index, *row in await database.heads(heads):
-            found[index].append(Row(*row))
+            found[index].append(ContenderRow(*row))
         now_ms = self.timing.now_ms()
         for queue, head, rows in zip(queues, heads, found):
             rows.sort(key=lambda row: row.token)
@@ -365,12 +365,12 @@ class Dispatcher:
         if (queue := self._queues.get((key, permits))) and queue.next is not None and queue.next.token <= token:
             self._request(self._polls, queue)
 
-    async def _send_call(self, database: Database, calls: list[Call]) -> None:
+    async def _send_call(self, database: Database, calls: list[UnbatchedOperation]) -> None:
         for call in calls:
             call.result = await call.operation(database)
             call.done.set()
 
-    def _fail_call(self, call: Call, error: QuorateError) -> None:
+    def _fail_call(self, call: UnbatchedOperation, error: QuorateError) -> None:
         del self._calls.pending[call]
         call.error = error
         call.done.set()

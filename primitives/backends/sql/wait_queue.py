@@ -12,7 +12,7 @@ from secrets import token_hex
 from quorate.clock import Cancellable, Timing, to_ms
 from quorate.errors import QuorateError
 from quorate.primitives.backends.interface import Contender, LockRequest
-from quorate.primitives.backends.sql.database import Head, Join, Row
+from quorate.primitives.backends.sql.database import ContenderRow, Head, Join
 from quorate.primitives.backends.sql.tables import escaped, key_of
 from quorate.primitives.backends.waiter import contender_of
 
@@ -108,7 +108,7 @@ class WaitQueue:
         tokens = [entry.token for entry in islice(self.waiting.values(), self.permits + 1)]
         return Head(self.queue, self.permits + WAITERS_READ_MAX, max(tokens) if tokens and not self.trying else TOKEN_MAX)
 
-    def apply(self, head: Head, rows: Sequence[Row], now_ms: int) -> None:
+    def apply(self, head: Head, rows: Sequence[ContenderRow], now_ms: int) -> None:
         """Admits the entries that `rows` shows to be holders, and rejects those that cannot wait."""
         for row in rows[: self.permits]:
             if (entry := self.waiting.get(row.id)) is not None and entry.token == row.token:
@@ -129,7 +129,7 @@ class WaitQueue:
                 self.discard(entry)
                 entry.decide()
 
-    def delay_ms(self, rows: Sequence[Row], now_ms: int, *, is_notified: bool) -> int:
+    def delay_ms(self, rows: Sequence[ContenderRow], now_ms: int, *, is_notified: bool) -> int:
         """Returns the time until the next read."""
         if self.trying or (entry := self.next) is None:
             return 0

@@ -35,7 +35,7 @@ from quorate.primitives.backends.zookeeper.queue import (
     read_contender,
     read_queue,
 )
-from quorate.primitives.backends.zookeeper.session import IN_FLIGHT_MAX, Call, Node, ZooKeeperSession, ZooKeeperSessionPool
+from quorate.primitives.backends.zookeeper.session import IN_FLIGHT_MAX, Node, ZooKeeperRequest, ZooKeeperSession, ZooKeeperSessionPool
 from quorate.primitives.errors import LockLost
 
 if TYPE_CHECKING:
@@ -213,7 +213,7 @@ class ZooKeeperJobRecords(JobRecords):
 class Creation(NamedTuple):
     """A request that creates a contender's node."""
 
-    call: Call
+    call: ZooKeeperRequest
     prefix: str
     folder: Node
     """The lock's parent node, with the metadata (stat) that was read before this request and the data that this request writes."""

@@ -43,7 +43,7 @@ class Node(NamedTuple):
 
 
 @dataclass(slots=True, eq=False)
-class Call:
+class ZooKeeperRequest:
     """A request to ZooKeeper. An exception is stored as the future's result, so that asyncio does not log it if it is never awaited."""
 
     operation: Operation
@@ -62,7 +62,7 @@ class Watch:
     """The state of a watch on one node, which all watchers of that node in this session share."""
 
     watchers: dict[asyncio.Event, None] = field(default_factory=dict)
-    reading: Call | None = None
+    reading: ZooKeeperRequest | None = None
     """The read request that set the watch. The request's reply remains valid until the watch fires."""
     is_deleted: bool = False
 
@@ -87,9 +87,9 @@ class ZooKeeperSession:
         self._valid_until_ms = 0
         self._expiry: Cancellable | None = None
         self._renewing: asyncio.Task[None] | None = None
-        self._urgent: OrderedDict[Call, None] = OrderedDict()
-        self._backlog: OrderedDict[Call, None] = OrderedDict()
-        self._in_flight: set[Call] = set()
+        self._urgent: OrderedDict[ZooKeeperRequest, None] = OrderedDict()
+        self._backlog: OrderedDict[ZooKeeperRequest, None] = OrderedDict()
+        self._in_flight: set[ZooKeeperRequest] = set()
         self._watches: dict[str, Watch] = {}
         self._loop = asyncio.get_running_loop()
         self._client = ThreadedClient(hosts, ttl, options, timing.now_ms, self)
@@ -208,9 +208,9 @@ class ZooKeeperSession:
 
     # Requests
 
-    def submit(self, operation: Operation, *, is_urgent: bool = False) -> Call:
+    def submit(self, operation: Operation, *, is_urgent: bool = False) -> ZooKeeperRequest:
         """Queues a request. The request is sent at most once, and only while the session is connected."""
-        call = Call(operation, self._loop.create_future())
+        call = ZooKeeperRequest(operation, self._loop.create_future())
         if self._error is not None:
             call.reply.set_result(self._error)
         else:
@@ -218,7 +218,7 @@ class ZooKeeperSession:
             self._send_waiting()
         return call
 
-    def withdraw(self, call: Call) -> bool:
+    def withdraw(self, call: ZooKeeperRequest) -> bool:
         """Removes the request if it has not been sent, and returns whether it was removed."""
         for calls in (self._urgent, self._backlog):
             if call in calls:
@@ -230,7 +230,7 @@ class ZooKeeperSession:
         """Sends an idempotent request and returns its result. kazoo errors propagate to the caller."""
         return await self.finish(self.submit(operation, is_urgent=is_urgent))
 
-    async def finish(self, call: Call) -> Any:
+    async def finish(self, call: ZooKeeperRequest) -> Any:
         """Waits for the result of a request, and retries the request after a lost connection."""
         while True:
             try:
@@ -255,11 +255,11 @@ class ZooKeeperSession:
         while self.is_connected and len(self._in_flight) < IN_FLIGHT_MAX and (calls := self._urgent or self._backlog):
             self._send(calls.popitem(last=False)[0])
 
-    def _send(self, call: Call) -> None:
+    def _send(self, call: ZooKeeperRequest) -> None:
         self._in_flight.add(call)
         self._client.call(call.operation, partial(self._on_reply, call))
 
-    def _on_reply(self, call: Call, reply: object) -> None:
+    def _on_reply(self, call: ZooKeeperRequest, reply: object) -> None:
         if call in self._in_flight:
             self._in_flight.remove(call)
             self.response_count += not isinstance(reply, INTERRUPTED)
@@ -279,7 +279,7 @@ class ZooKeeperSession:
             self._arm(path)
         return [await self._exists(path) for path in paths]
 
-    def _arm(self, path: str) -> Call | None:
+    def _arm(self, path: str) -> ZooKeeperRequest | None:
         """Sets a watch on the node if necessary. Returns the request that sets the watch, or None if the node has been deleted."""
         watch = self._watches[path]
         if watch.reading is None and not watch.is_deleted:  # `get` is used because `exists` would leave a watch on a deleted node.

@@ -20,9 +20,9 @@ from benchmarks.run import Run
 from quorate import connect
 from quorate.testkit import closed_loop
 from quorate.transactions import Coordinator
-from quorate.transactions.records import Mode
-from quorate.transactions.resources import BranchId, BranchResult, DecidingResource, Work
-from quorate.transactions.topics.operations import Decide, Hold
+from quorate.transactions.model.records import Mode
+from quorate.transactions.model.resources import BranchId, BranchResult, DecidingResource, Work
+from quorate.transactions.model.topics.operations import Decide, Hold
 
 BODY = {"order": 7, "text": "x" * 80}
 CONSUMED = 5_000

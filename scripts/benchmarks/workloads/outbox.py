@@ -18,8 +18,8 @@ from quorate.quantiles import quantile
 from quorate.testkit import closed_loop
 from quorate.testkit.databases.servers import PostgreSQL, running
 from quorate.transactions import Outbox, OutboxMessage
-from quorate.transactions.outbox.relay import RelaySettings
-from quorate.transactions.sql.connections import Connections
+from quorate.transactions.application.outbox.relay import RelaySettings
+from quorate.transactions.application.sql.connections import Connections
 
 PER_TRANSACTION = 500
 """The number of messages that each transaction adds to the backlog. The backlog is written before the measurement starts."""

@@ -1,4 +1,4 @@
-"""Measures the cost of 50,000 waiting runs of a durable saga, on a three-node cluster with one connected runner.
+"""Measures the cost of 50,000 waiting runs of a durable saga, on a three-node cluster with one connected worker.
 
 Each run has made one step, and waits for a signal with a timeout. The benchmark compares the nodes' resident memory and CPU time with those
 before the first run. It then kills the coordinator's leader with SIGKILL, signals every run, and verifies the results.
@@ -17,9 +17,9 @@ from quorate import connect
 from quorate.cluster.local import LocalCluster
 from quorate.testkit import closed_loop
 from quorate.transactions import Coordinator, SagaContext
-from quorate.transactions.log import CoordinatorLog
-from quorate.transactions.records import GROUP
-from quorate.transactions.sagas.log import SagaLog
+from quorate.transactions.model.log import CoordinatorLog
+from quorate.transactions.model.records import GROUP
+from quorate.transactions.model.sagas.log import SagaLog
 
 IN_FLIGHT = 64
 TIMEOUT_S = 1_800

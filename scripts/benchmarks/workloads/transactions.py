@@ -77,8 +77,8 @@ from quorate.testkit.comparison.transactions.transfers import (
 )
 from quorate.testkit.databases import servers
 from quorate.transactions import Coordinator, Database, Outcome, RolledBack, SagaContext, detached
-from quorate.transactions.log import CoordinatorLog
-from quorate.transactions.records import GROUP, Branch, BranchState, Mode
+from quorate.transactions.model.log import CoordinatorLog
+from quorate.transactions.model.records import GROUP, Branch, BranchState, Mode
 
 ACCOUNTS = 10_000
 """The number of accounts. It is large enough that two transactions rarely contend for a row."""

@@ -31,11 +31,11 @@ from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.tasks import cancel_all
 from quorate.testkit import closed_loop
 from quorate.transactions import Coordinator
-from quorate.transactions.administration import Administration
-from quorate.transactions.coordinator.decisions import TRANSACTIONS_MAX
-from quorate.transactions.log import CoordinatorLog
-from quorate.transactions.records import GROUP, Branch, Mode, began_ms, pack
-from quorate.transactions.resources import BranchId, name_of_group
+from quorate.transactions.model.administration import Administration
+from quorate.transactions.model.log import CoordinatorLog
+from quorate.transactions.model.records import GROUP, Branch, Mode, began_ms, pack
+from quorate.transactions.model.resources import BranchId, name_of_group
+from quorate.transactions.node.coordinator.decisions import TRANSACTIONS_MAX
 
 TIMEOUT_S = 300
 """The timeout of every step and of every transaction. It only ends a run that hangs."""

@@ -44,7 +44,7 @@ COLUMNS = 26
 
 
 @dataclass(slots=True)
-class Row:
+class DiagramEvent:
     """One event: a send, an arrival, an invocation or a return."""
 
     at_ms: Ms
@@ -57,7 +57,7 @@ class Row:
     y: float = 0.0
 
 
-def _time(row: Row) -> Ms:
+def _time(row: DiagramEvent) -> Ms:
     return row.at_ms
 
 
@@ -68,9 +68,9 @@ class Chart:
     lanes: list[str]
     """The lanes from left to right: first the clients, then the nodes."""
     nodes: tuple[str, ...]
-    rows: list[Row] = field(default_factory=list)
+    rows: list[DiagramEvent] = field(default_factory=list)
 
-    def add(self, row: Row) -> Row:
+    def add(self, row: DiagramEvent) -> DiagramEvent:
         self.rows.append(row)
         return row
 
@@ -183,33 +183,33 @@ def _process(number: int) -> str:
     return f"process {number}"
 
 
-def _bar_rows(chart: Chart, each: Operation, from_ms: Ms, until_ms: Ms) -> tuple[Operation, Row, Row | None]:
+def _bar_rows(chart: Chart, each: Operation, from_ms: Ms, until_ms: Ms) -> tuple[Operation, DiagramEvent, DiagramEvent | None]:
     """Adds rows for an operation's invocation and return. The return gets no row if its time is unknown or is after the drawn period."""
     text = formatting.shorten(formatting.operation(each, with_key=True), COLUMNS)
     lane = _process(each.process)
-    call = chart.add(Row(max(each.called_ns / NS_PER_MS, from_ms), 0, lane, text))
+    call = chart.add(DiagramEvent(max(each.called_ns / NS_PER_MS, from_ms), 0, lane, text))
     returned_ms = _returned_ms(each)
-    return each, call, chart.add(Row(returned_ms, 2, lane)) if returned_ms <= until_ms else None
+    return each, call, chart.add(DiagramEvent(returned_ms, 2, lane)) if returned_ms <= until_ms else None
 
 
-def _arrow_rows(chart: Chart, shown: Iterable[FrameTrace]) -> Iterator[tuple[FrameTrace, Row, Row | None]]:
+def _arrow_rows(chart: Chart, shown: Iterable[FrameTrace]) -> Iterator[tuple[FrameTrace, DiagramEvent, DiagramEvent | None]]:
     """Adds rows for the sending and arrival of each frame. All copies of a frame start in the same row."""
-    sent: dict[tuple[str, int], Row] = {}
+    sent: dict[tuple[str, int], DiagramEvent] = {}
     for flight in shown:
         key = flight.link, flight.number
         source, _, destination = flight.link.partition(">")
         if key not in sent:
             text = visible(f"{flight.type} {flight.term}" if flight.term else flight.type)
             rightward = chart.lanes.index(source) < chart.lanes.index(destination)
-            sent[key] = chart.add(Row(flight.sent_ms, 0, source, formatting.shorten(text, COLUMNS), rightward))
-        yield flight, sent[key], None if flight.arrived_ms is None else chart.add(Row(flight.arrived_ms, 1, destination))
+            sent[key] = chart.add(DiagramEvent(flight.sent_ms, 0, source, formatting.shorten(text, COLUMNS), rightward))
+        yield flight, sent[key], None if flight.arrived_ms is None else chart.add(DiagramEvent(flight.arrived_ms, 1, destination))
 
 
 def _draw(
     record: RunRecord,
     chart: Chart,
-    bars: list[tuple[Operation, Row, Row | None]],
-    arrows: list[tuple[FrameTrace, Row, Row | None]],
+    bars: list[tuple[Operation, DiagramEvent, DiagramEvent | None]],
+    arrows: list[tuple[FrameTrace, DiagramEvent, DiagramEvent | None]],
 ) -> Markup:
     drawn = [_lifeline(record, chart, lane) for lane in chart.lanes]
     drawn += [svg.text(MARGIN - 12, row.y + 4, _moment(row.at_ms), "tick", "end") for row in _first_of_each_time(chart.rows)]
@@ -224,7 +224,7 @@ def _draw(
     return svg.figure(WIDTH, chart.bottom + 10, f"{counted(len(arrows), 'frame')} between nodes", element("defs", *tips), *drawn)
 
 
-def _first_of_each_time(rows: Sequence[Row]) -> Iterator[Row]:
+def _first_of_each_time(rows: Sequence[DiagramEvent]) -> Iterator[DiagramEvent]:
     before = ""
     for row in rows:
         if (text := _moment(row.at_ms)) != before:
@@ -256,7 +256,7 @@ def _lifeline(record: RunRecord, chart: Chart, lane: str) -> Markup:
     return svg.group(*parts)
 
 
-def _bar(chart: Chart, each: Operation, call: Row, back: Row | None) -> Markup:
+def _bar(chart: Chart, each: Operation, call: DiagramEvent, back: DiagramEvent | None) -> Markup:
     x, top = chart.x(_process(each.process)), call.y
     bottom = back.y if back is not None else chart.bottom
     whole = f"{formatting.shorten(formatting.operation(each, with_key=True), formatting.CELL_COLUMNS)}\n{formatting.OUTCOMES[each.outcome]}"
@@ -267,7 +267,7 @@ def _bar(chart: Chart, each: Operation, call: Row, back: Row | None) -> Markup:
     )
 
 
-def _arrow(chart: Chart, flight: FrameTrace, sent: Row, arrived: Row | None) -> Markup:
+def _arrow(chart: Chart, flight: FrameTrace, sent: DiagramEvent, arrived: DiagramEvent | None) -> Markup:
     source, _, destination = flight.link.partition(">")
     x1, x2, y1 = chart.x(source), chart.x(destination), sent.y
     rightward = 1 if x2 > x1 else -1
@@ -292,7 +292,7 @@ def _arrow(chart: Chart, flight: FrameTrace, sent: Row, arrived: Row | None) -> 
     return element("g", *parts, class_=f"flight {flight.fate}")
 
 
-def _label(chart: Chart, row: Row) -> Markup:
+def _label(chart: Chart, row: DiagramEvent) -> Markup:
     x, y = chart.x(row.lane), row.y - LABEL_OFFSET
     return svg.text(x + 9, y, row.text, "frame-name") if row.rightward else svg.text(x - 9, y, row.text, "frame-name", "end")
 

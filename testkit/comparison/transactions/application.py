@@ -16,7 +16,7 @@ import uvloop
 
 from quorate.errors import QuorateError
 from quorate.testkit.comparison.transactions.transfers import KINDS
-from quorate.transactions.api.coordinator_client import Coordinator
+from quorate.transactions.application.api.coordinator import Coordinator
 
 IN_FLIGHT = 8
 """The number of concurrent transfers. With several in flight, a single kill interrupts transfers at many different stages."""

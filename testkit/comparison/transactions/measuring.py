@@ -18,7 +18,7 @@ from quorate.testkit.comparison.transactions.transfers import KINDS, Transfers
 from quorate.testkit.databases.servers import PostgreSQL, Server, running
 from quorate.testkit.demo import temporary_cluster
 from quorate.testkit.machine import facts
-from quorate.transactions.api.coordinator_client import Coordinator
+from quorate.transactions.application.api.coordinator import Coordinator
 
 OBSERVED_TRANSFERS = 10
 """The number of transfers that are observed in each mode. During these transfers, a separate connection polls for locks and inconsistent

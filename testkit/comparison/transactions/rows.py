@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from quorate.testkit.comparison.claims import below
 from quorate.testkit.comparison.measurements import SAMPLES_MIN, counted, format_measurement, number
-from quorate.testkit.comparison.results import Claim, Results, Row, Section, Verdict
+from quorate.testkit.comparison.results import Claim, ComparisonRow, Results, Section, Verdict
 
 IN_FLIGHT = (1, 16)
 
@@ -14,17 +14,17 @@ SPEED = Section(
     'this machine. Latency is the time until the caller can continue. The column "none" is the baseline of two uncoordinated '
     "local transactions.",
     (
-        *(Row(f"transfer.rate.{count}", f"transfers per second, {count} in flight", "/s", drawn=True) for count in IN_FLIGHT),
-        *(Row(f"transfer.p50.{count}", f"p50 latency, {count} in flight", "ms", 1) for count in IN_FLIGHT),
-        *(Row(f"transfer.p99.{count}", f"p99 latency, {count} in flight", "ms", 1) for count in IN_FLIGHT),
+        *(ComparisonRow(f"transfer.rate.{count}", f"transfers per second, {count} in flight", "/s", drawn=True) for count in IN_FLIGHT),
+        *(ComparisonRow(f"transfer.p50.{count}", f"p50 latency, {count} in flight", "ms", 1) for count in IN_FLIGHT),
+        *(ComparisonRow(f"transfer.p99.{count}", f"p99 latency, {count} in flight", "ms", 1) for count in IN_FLIGHT),
     ),
 )
 VISIBILITY = Section(
     "Visibility to other clients",
     "A single transfer, polled from outside several times per millisecond. Shorter intervals may be missed.",
     (
-        Row("transfer.locked", "time for which the bank's row is locked", "ms", 1, drawn=True),
-        Row("transfer.wrong", "time for which readers of both databases see a wrong total", "ms", 1, drawn=True),
+        ComparisonRow("transfer.locked", "time for which the bank's row is locked", "ms", 1, drawn=True),
+        ComparisonRow("transfer.wrong", "time for which readers of both databases see a wrong total", "ms", 1, drawn=True),
     ),
 )
 CRASH = Section(
@@ -32,8 +32,8 @@ CRASH = Section(
     "Another process that declares the same databases keeps running. It completes whatever it can once the killed process has "
     "been silent for 5 s. The outbox messages that the killed process was publishing are released after the same time.",
     (
-        Row("crash.ms", "time until the total is correct and nothing is locked or reserved", "ms", worst=True, drawn=True),
-        Row("crash.never", "never"),
+        ComparisonRow("crash.ms", "time until the total is correct and nothing is locked or reserved", "ms", worst=True, drawn=True),
+        ComparisonRow("crash.never", "never"),
     ),
 )
 ABOUT = (SPEED, VISIBILITY, CRASH)

@@ -6,17 +6,17 @@ configuration can enable it, and nothing under cluster/node imports it.
 
 from importlib import import_module
 
-from quorate.testkit.engine_simulator.ablations.row import LIVENESS, SAFETY, SEEDS_MAX, STEPS, Row
+from quorate.testkit.engine_simulator.ablations.row import LIVENESS, SAFETY, SEEDS_MAX, STEPS, AblationRow
 
-__all__ = ["LIVENESS", "SAFETY", "SEEDS_MAX", "STEPS", "TABLES", "Row", "rows_of"]
+__all__ = ["LIVENESS", "SAFETY", "SEEDS_MAX", "STEPS", "TABLES", "AblationRow", "rows_of"]
 
 TABLES = ("fastpaxos", "multipaxos", "raft", "zab", "kraft", "logship")
 """The engines for which this package has a module that defines `ROWS`."""
 
 
-def rows_of(engine: str) -> tuple[Row, ...]:
+def rows_of(engine: str) -> tuple[AblationRow, ...]:
     """Returns the ablations of an engine, or an empty tuple if it has none."""
     if engine not in TABLES:
         return ()
-    rows: tuple[Row, ...] = import_module(f"{__name__}.{engine}").ROWS
+    rows: tuple[AblationRow, ...] = import_module(f"{__name__}.{engine}").ROWS
     return rows

@@ -10,7 +10,7 @@ from functools import partial
 
 from quorate.protocols.fastpaxos import FastPaxos, FastRules
 from quorate.protocols.fastpaxos.votes import Value
-from quorate.testkit.engine_simulator.ablations.row import Row, make_row
+from quorate.testkit.engine_simulator.ablations.row import AblationRow, make_row
 from quorate.testkit.engine_simulator.engines.fastpaxos_view import FASTPAXOS
 from quorate.testkit.engine_simulator.invariants import consensus
 from quorate.testkit.engine_simulator.invariants.committed_log import APPLIED_ONCE, COMMITTED_PREFIXES, REFUSED_IS_DEFINITE
@@ -131,7 +131,7 @@ STALE = (consensus.FRESH_READ, consensus.FRESH_LEASE_READ, consensus.REAL_TIME)
 
 _row = partial(make_row, FASTPAXOS, FastPaxos)
 
-ROWS: tuple[Row, ...] = (
+ROWS: tuple[AblationRow, ...] = (
     # Quorums
     _row(MajorityAsFastQuorum, 0, "Fast Paxos 2.2", "a fast quorum is three quarters of the voters", *WRONG),
     _row(RecoversAlone, 1, "Fast Paxos 2.2", "recovery requires the votes of a classic quorum", *WRONG),

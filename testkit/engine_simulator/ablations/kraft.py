@@ -11,7 +11,7 @@ from quorate.protocols.shared.log import Log
 from quorate.protocols.shared.voting.rules import TermRules
 from quorate.testkit.engine_simulator.ablations import raft as shared
 from quorate.testkit.engine_simulator.ablations.raft import WRONG_LOG
-from quorate.testkit.engine_simulator.ablations.row import LIVENESS, LIVENESS_INVARIANTS, SAFETY, STALE, STALE_LEASE, Row, make_row
+from quorate.testkit.engine_simulator.ablations.row import LIVENESS, LIVENESS_INVARIANTS, SAFETY, STALE, STALE_LEASE, AblationRow, make_row
 from quorate.testkit.engine_simulator.engines.kraft_view import KRAFT
 from quorate.testkit.engine_simulator.invariants.consensus import ONE_CHANGE, ONE_VOTE, OWN_TERM, SNAPSHOT_STATE, TERM_GROWS
 
@@ -62,12 +62,12 @@ class TruncatesToTheEpochThere(Rules):
         return log.last_at_most(diverging_epoch - 1, end_offset)
 
 
-def _row(broken: type[TermRules], seed: int | None, source: str, safeguard: str, *invariants: str, kind: str = SAFETY) -> Row:
+def _row(broken: type[TermRules], seed: int | None, source: str, safeguard: str, *invariants: str, kind: str = SAFETY) -> AblationRow:
     rules = broken if issubclass(broken, Rules) else as_in_raft(broken)
     return make_row(KRAFT, KRaft, rules, seed, source, safeguard, *invariants, kind=kind)
 
 
-ROWS: tuple[Row, ...] = (
+ROWS: tuple[AblationRow, ...] = (
     # Fetching
     _row(AcknowledgesBeforeSync, 0, "KIP-595", "a fetch acknowledges only durable records", *WRONG_LOG),
     _row(CountsDivergingOffsets, 4, "KIP-595", "the leader does not count a fetch offset that diverges from its log", *WRONG_LOG),

@@ -15,7 +15,7 @@ from quorate.protocols.core import Configuration, Entry, NodeId
 from quorate.protocols.logship import Logship, Rules
 from quorate.protocols.shared.log import Log
 from quorate.testkit.engine_simulator.ablations.raft import WRONG_LOG
-from quorate.testkit.engine_simulator.ablations.row import Row, make_row
+from quorate.testkit.engine_simulator.ablations.row import AblationRow, make_row
 from quorate.testkit.engine_simulator.engines.logship_view import LOGSHIP
 from quorate.testkit.engine_simulator.invariants import consensus
 from quorate.testkit.engine_simulator.invariants.logship import ACKNOWLEDGED, LOSSLESS_SWITCHOVER, ONE_PRIMARY, PREFIX, PRIMARY_HOLDS
@@ -118,7 +118,7 @@ WRONG = (
 
 _row = partial(make_row, LOGSHIP, Logship)
 
-ROWS: tuple[Row, ...] = (
+ROWS: tuple[AblationRow, ...] = (
     # Generations
     _row(
         GenerationNotPersisted,

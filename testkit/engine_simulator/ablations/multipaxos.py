@@ -10,7 +10,7 @@ from functools import partial
 
 from quorate.protocols.core import Configuration, Entry
 from quorate.protocols.multipaxos import MultiPaxos, Rules
-from quorate.testkit.engine_simulator.ablations.row import LIVENESS, LIVENESS_INVARIANTS, STALE, Row, make_row
+from quorate.testkit.engine_simulator.ablations.row import LIVENESS, LIVENESS_INVARIANTS, STALE, AblationRow, make_row
 from quorate.testkit.engine_simulator.engines.multipaxos_view import MULTIPAXOS
 from quorate.testkit.engine_simulator.invariants import consensus
 from quorate.testkit.engine_simulator.invariants.committed_log import APPLIED_ONCE, COMMITTED_PREFIXES, REFUSED_IS_DEFINITE
@@ -152,7 +152,7 @@ WRONG = (
 
 _row = partial(make_row, MULTIPAXOS, MultiPaxos)
 
-ROWS: tuple[Row, ...] = (
+ROWS: tuple[AblationRow, ...] = (
     # Persistence
     _row(
         BallotNotPersisted,

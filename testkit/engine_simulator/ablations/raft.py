@@ -17,7 +17,7 @@ from quorate.protocols.raft import Raft, Rules
 from quorate.protocols.shared.log import Log
 from quorate.testkit.engine_simulator.ablations import driver
 from quorate.testkit.engine_simulator.ablations.driver import ForgetsToClip
-from quorate.testkit.engine_simulator.ablations.row import LIVENESS, LIVENESS_INVARIANTS, STALE, STALE_LEASE, Row, make_row
+from quorate.testkit.engine_simulator.ablations.row import LIVENESS, LIVENESS_INVARIANTS, STALE, STALE_LEASE, AblationRow, make_row
 from quorate.testkit.engine_simulator.engines.raft_view import RAFT
 from quorate.testkit.engine_simulator.invariants import consensus
 from quorate.testkit.engine_simulator.invariants.committed_log import APPLIED_ONCE, COMMITTED_PREFIXES, REFUSED_IS_DEFINITE
@@ -201,7 +201,7 @@ WRONG_LOG = (
 
 _row = partial(make_row, RAFT, Raft)
 
-ROWS: tuple[Row, ...] = (
+ROWS: tuple[AblationRow, ...] = (
     # Persistence
     _row(
         VoteNotPersisted,

@@ -33,7 +33,7 @@ LIVENESS_INVARIANTS = (PROGRESS, STABILITY, CONVERGENCE)
 
 
 @dataclass(frozen=True, slots=True)
-class Row:
+class AblationRow:
     """An engine, driver, disk or session layer with one safeguard removed."""
 
     name: str
@@ -73,12 +73,12 @@ def with_rules(engine: Engine, core: type, rules: object) -> Engine:
 
 def make_row(
     engine: Engine, core: type, broken: type, seed: int | None, source: str, safeguard: str, *invariants: str, kind: str = SAFETY
-) -> Row:
+) -> AblationRow:
     """Returns an ablation that uses a deliberately faulty class (`broken`).
 
     Depending on its base class, the faulty class replaces the driver, the disk, the session layer or the `Rules` of the engine's core.
     """
-    row = Row(broken.__name__, safeguard, source, invariants, seed, engine, kind)
+    row = AblationRow(broken.__name__, safeguard, source, invariants, seed, engine, kind)
     if issubclass(broken, Node):
         return replace(row, node_class=broken)
     if issubclass(broken, SimulatedDisk):

@@ -12,7 +12,7 @@ from quorate.protocols.core import Configuration, Message, NodeId
 from quorate.protocols.shared.fifo import Channel
 from quorate.protocols.shared.log import Log
 from quorate.protocols.zab import Rules, Zab
-from quorate.testkit.engine_simulator.ablations.row import LIVENESS, LIVENESS_INVARIANTS, STALE_LEASE, Row, make_row
+from quorate.testkit.engine_simulator.ablations.row import LIVENESS, LIVENESS_INVARIANTS, STALE_LEASE, AblationRow, make_row
 from quorate.testkit.engine_simulator.engines.zab_view import ZAB
 from quorate.testkit.engine_simulator.invariants import consensus
 from quorate.testkit.engine_simulator.invariants.committed_log import COMMITTED_PREFIXES
@@ -151,7 +151,7 @@ BROADCAST = "DSN 2011, V.A, broadcast"
 
 _row = partial(make_row, ZAB, Zab)
 
-ROWS: tuple[Row, ...] = (
+ROWS: tuple[AblationRow, ...] = (
     # Persistence
     _row(AcceptedNotPersisted, 0, DISCOVERY, "the accepted epoch is durable before it is acknowledged", EPOCH_ORDER, *TWO_LEADERS),
     _row(CurrentNotPersisted, 0, SYNCHRONIZATION, "the current epoch is durable before NEWLEADER is acknowledged", *WRONG_LOG),

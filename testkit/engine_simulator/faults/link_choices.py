@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from random import Random
 
 from quorate.testkit.engine_simulator.faults import shapes
-from quorate.testkit.engine_simulator.faults.shapes import Pair, Step
+from quorate.testkit.engine_simulator.faults.shapes import LinkChange, Pair
 from quorate.testkit.engine_simulator.world.policy import Rule
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND
 
@@ -36,7 +36,7 @@ class LinkChoice:
     nodes: Sequence[str]
     pairs: list[Pair]
     rule: Rule | None = None
-    steps: Sequence[Step] = ()
+    steps: Sequence[LinkChange] = ()
 
 
 def choose(fault: str, names: Sequence[str], rng: Random, severity: Severity, ordinary: Rule) -> LinkChoice:

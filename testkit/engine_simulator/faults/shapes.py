@@ -54,7 +54,7 @@ def ring(names: Sequence[str]) -> list[Pair]:
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
+class LinkChange:
     """One step of a multi-step fault. It cuts or heals some links (`pairs`) at a given time after the start of the fault (`after_ns`)."""
 
     after_ns: int
@@ -62,15 +62,15 @@ class Step:
     pairs: tuple[Pair, ...]
 
 
-def flapping(pairs: Sequence[Pair], half_period_ns: int, count: int) -> list[Step]:
+def flapping(pairs: Sequence[Pair], half_period_ns: int, count: int) -> list[LinkChange]:
     """Returns steps that cut and heal the links `count` times."""
-    return [Step(turn * half_period_ns, turn % 2 == 0, tuple(pairs)) for turn in range(2 * count)]
+    return [LinkChange(turn * half_period_ns, turn % 2 == 0, tuple(pairs)) for turn in range(2 * count)]
 
 
-def swizzle(pairs: Sequence[Pair], step_ns: int, rng: Random) -> list[Step]:
+def swizzle(pairs: Sequence[Pair], step_ns: int, rng: Random) -> list[LinkChange]:
     """Returns steps that cut the links one by one and then heal them in a different order (FoundationDB's swizzle-clogging)."""
     stops, heals = list(pairs), list(pairs)
     rng.shuffle(stops)
     rng.shuffle(heals)
-    down = [Step(number * step_ns, True, (pair,)) for number, pair in enumerate(stops)]
-    return down + [Step((len(stops) + number) * step_ns, False, (pair,)) for number, pair in enumerate(heals)]
+    down = [LinkChange(number * step_ns, True, (pair,)) for number, pair in enumerate(stops)]
+    return down + [LinkChange((len(stops) + number) * step_ns, False, (pair,)) for number, pair in enumerate(heals)]

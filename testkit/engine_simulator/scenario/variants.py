@@ -19,13 +19,13 @@ def load(variant: str) -> Engine:
     return textbook.PROTOCOLS.get(name) or engines.load(name)
 
 
-def ablations_of(name: str) -> dict[str, ablations.Row]:
+def ablations_of(name: str) -> dict[str, ablations.AblationRow]:
     """Returns the ablations that take effect in scenarios, which use neither sessions nor random disk faults."""
     rows = textbook.ABLATIONS.get(name) or ablations.rows_of(name)
     return {row.name: row for row in rows if row.sessions is Sessions and row.disk_class is SimulatedDisk}
 
 
-def ablation_of(variant: str) -> ablations.Row | None:
+def ablation_of(variant: str) -> ablations.AblationRow | None:
     name, has_ablation, ablation = variant.partition(":")
     known = ablations_of(load(name).name) if has_ablation else {}
     if has_ablation and ablation not in known:

@@ -7,7 +7,7 @@ from random import Random
 from quorate.protocols.core import Configuration, Message, NodeId, Token
 from quorate.protocols.shared.quorum import majority
 from quorate.protocols.textbook.paxos import Accept, Accepted, Acceptor, AcceptorState, Prepare, Promise, Proposer, Refused
-from quorate.testkit.engine_simulator.ablations.row import LIVENESS, SAFETY, Row
+from quorate.testkit.engine_simulator.ablations.row import LIVENESS, SAFETY, AblationRow
 from quorate.testkit.engine_simulator.engines.engine import Engine
 from quorate.testkit.engine_simulator.engines.traits import EngineTraits
 from quorate.testkit.engine_simulator.invariants.committed_log import Violation
@@ -153,7 +153,7 @@ class ForgetsAtRestart(AcceptorNode):
 
 PAXOS = paxos_engine()
 PAXOS_ABLATIONS = tuple(
-    Row(name, safeguard, f"Paxos Made Simple {section}", (ONE_CHOSEN,) if kind == SAFETY else (), None, engine, kind)
+    AblationRow(name, safeguard, f"Paxos Made Simple {section}", (ONE_CHOSEN,) if kind == SAFETY else (), None, engine, kind)
     for name, safeguard, section, engine, kind in (
         (
             "ProposesItsOwn",

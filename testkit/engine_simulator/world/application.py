@@ -13,7 +13,7 @@ from quorate.protocols.core import Entry, StateMachine
 
 
 @dataclass(frozen=True, slots=True)
-class Call:
+class ClientOperation:
     """One client operation in two forms: the fields that a history records, and the bytes that the state machine receives."""
 
     function: str
@@ -30,12 +30,12 @@ class Application(Protocol):
     def machine(self) -> StateMachine:
         """Returns an empty state machine."""
 
-    def write(self, rng: Random, process: int) -> Call:
+    def write(self, rng: Random, process: int) -> ClientOperation:
         """Returns a random operation that may change the state."""
 
-    def read(self, rng: Random, process: int) -> Call: ...
+    def read(self, rng: Random, process: int) -> ClientOperation: ...
 
-    def result(self, call: Call, payload: bytes) -> object:
+    def result(self, call: ClientOperation, payload: bytes) -> object:
         """Decodes the state machine's response to `call` into the value that a history records."""
 
 
@@ -118,20 +118,20 @@ class Registers:
     def machine(self) -> StateMachine:
         return RegisterMachine()
 
-    def write(self, rng: Random, process: int) -> Call:
+    def write(self, rng: Random, process: int) -> ClientOperation:
         key = rng.choice(KEYS)
         expected = self._latest.get(key, 0)
         self._count += 1
         value = self._latest[key] = self._count
         if expected and rng.random() < self._cas:
-            return Call("cas", key, (expected, value), b"c %b %d %d" % (key.encode(), expected, value))
-        return Call("write", key, value, b"w %b %d" % (key.encode(), value))
+            return ClientOperation("cas", key, (expected, value), b"c %b %d %d" % (key.encode(), expected, value))
+        return ClientOperation("write", key, value, b"w %b %d" % (key.encode(), value))
 
-    def read(self, rng: Random, process: int) -> Call:
+    def read(self, rng: Random, process: int) -> ClientOperation:
         key = rng.choice(KEYS)
-        return Call("read", key, None, b"r " + key.encode(), writes=False)
+        return ClientOperation("read", key, None, b"r " + key.encode(), writes=False)
 
-    def result(self, call: Call, payload: bytes) -> object:
+    def result(self, call: ClientOperation, payload: bytes) -> object:
         match call.function:
             case "read":
                 return int(payload) if payload else None

@@ -20,8 +20,8 @@ ACCEPTED = {
     "primitives/ratelimit/outages.py: (Refused, LimitReached)",  # A tuple for `except`
     "quorate/errors.py: Refused(message, **details)",  # own_refusal itself
     "quorate/errors.py: type(error)(message or error.message, **error.details)",  # recreated itself
-    "transactions/sagas/failures.py: Refused(step.error)",  # The replay of the application's refusal
-    "transactions/sagas/failures.py: return Refused",  # The class of such a replay
+    "transactions/application/sagas/failures.py: Refused(step.error)",  # The replay of the application's refusal
+    "transactions/application/sagas/failures.py: return Refused",  # The class of such a replay
 }
 
 

@@ -11,7 +11,7 @@ import pytest
 
 from quorate.protocols.raft import Rules
 from quorate.testkit.engine_simulator import Campaign, Result
-from quorate.testkit.engine_simulator.ablations import LIVENESS, SAFETY, TABLES, Row, raft, rows_of
+from quorate.testkit.engine_simulator.ablations import LIVENESS, SAFETY, TABLES, AblationRow, raft, rows_of
 from quorate.testkit.engine_simulator.engines import load
 from tests.deterministic.protocols.ablation_schedules import SCHEDULES
 from tests.support.documentation.pages import page
@@ -23,7 +23,7 @@ ROWS = [(engine, row) for engine in TABLES for row in rows_of(engine) if row.see
 
 
 @cache
-def result_of(row: Row) -> Result:
+def result_of(row: AblationRow) -> Result:
     return at_its_seed(row)
 
 
@@ -34,7 +34,7 @@ def result_of(row: Row) -> Result:
         for engine, row in ROWS
     ],
 )
-def test_a_seed_detects_the_ablation(engine: str, row: Row) -> None:
+def test_a_seed_detects_the_ablation(engine: str, row: AblationRow) -> None:
     violation = result_of(row).violation
 
     assert violation is not None, (

@@ -8,9 +8,9 @@ from random import Random
 from quorate.errors import QuorateError
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
-from quorate.transactions.api.coordinator_client import Coordinator
-from quorate.transactions.coordinator.machine import CoordinatorMachine
-from quorate.transactions.records import GROUP
+from quorate.transactions.application.api.coordinator import Coordinator
+from quorate.transactions.model.records import GROUP
+from quorate.transactions.node.coordinator.machine import CoordinatorMachine
 from tests.support.transactions.memory_database import MemoryDatabase, MemoryWork, Server
 
 ACCOUNTS = ("a", "b", "c")

@@ -1,6 +1,6 @@
 """A database in memory with all of Quorate's modes, which can crash, fail over, and be replaced by another one behind its URL.
 
-It keeps the records that transactions/sql/tables.py and transactions/at/undo_table.py keep, and draws the same conclusions from them. In
+It keeps the records that sql/tables.py and at/undo_table.py keep, and draws the same conclusions from them. In
 particular, it concludes from a missing record that there is nothing to undo, so asking the wrong database gives a wrong result. It has
 no row locks, because every simulated transaction writes its own rows.
 """
@@ -11,11 +11,11 @@ from enum import Enum
 from typing import Any, NamedTuple
 
 from quorate.errors import BadRequest, Refused, Unavailable, Uncertain
-from quorate.transactions.at import row_locks
-from quorate.transactions.client.context import TransactionContext
-from quorate.transactions.records import Mode, began_ms, row_key
-from quorate.transactions.resources import BranchId, BranchResult, DecidingResource, Operation, UndoingResource, Work
-from quorate.transactions.sql import tables
+from quorate.transactions.application.at import row_locks
+from quorate.transactions.application.core.context import TransactionContext
+from quorate.transactions.application.sql import tables
+from quorate.transactions.model.records import Mode, began_ms, row_key
+from quorate.transactions.model.resources import BranchId, BranchResult, DecidingResource, Operation, UndoingResource, Work
 
 DELAY_S = 0.002
 DATA, FIRST_PHASE, SECOND_PHASE, PREPARED, UNDO = "data", "first phase", "second phase", "prepared", "undo"

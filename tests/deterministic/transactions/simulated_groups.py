@@ -15,11 +15,11 @@ from quorate.testkit.checkers.verdict import Verdict
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
 from quorate.testkit.node_simulator.settings import RunSettings
-from quorate.transactions.api.coordinator_client import Coordinator
-from quorate.transactions.client.keys import Keys
-from quorate.transactions.coordinator.machine import CoordinatorMachine
-from quorate.transactions.errors import Outcome
-from quorate.transactions.records import GROUP
+from quorate.transactions.application.api.coordinator import Coordinator
+from quorate.transactions.application.core.keys import Keys
+from quorate.transactions.model.errors import Outcome
+from quorate.transactions.model.records import GROUP
+from quorate.transactions.node.coordinator.machine import CoordinatorMachine
 
 GROUPS = ("g1", "g2")
 KEYS = ("a", "b")

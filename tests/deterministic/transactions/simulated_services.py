@@ -28,18 +28,18 @@ from quorate.testkit.node_simulator.host import EPOCH_MS
 from quorate.testkit.node_simulator.loop import Process
 from quorate.testkit.node_simulator.settings import RunSettings
 from quorate.transactions import Coordinator, Outcome
-from quorate.transactions.actions.actions import TccAction
-from quorate.transactions.administration import Administration
-from quorate.transactions.client.transaction import Transaction
-from quorate.transactions.coordinator.callbacks import Votes
-from quorate.transactions.coordinator.http_api import HttpApi
-from quorate.transactions.coordinator.outcomes import RETAINED_MAX
-from quorate.transactions.coordinator.settings import TransactionsSettings
-from quorate.transactions.errors import DuplicateTransaction
-from quorate.transactions.records import GROUP
-from quorate.transactions.resources import TOPICS, BranchId, BranchResult
-from quorate.transactions.topics.client.branch import TopicsResource
-from quorate.transactions.topics.operations import Join
+from quorate.transactions.application.actions.actions import TccAction
+from quorate.transactions.application.core.transaction import Transaction
+from quorate.transactions.application.topics.branch import TopicsResource
+from quorate.transactions.model.administration import Administration
+from quorate.transactions.model.errors import DuplicateTransaction
+from quorate.transactions.model.records import GROUP
+from quorate.transactions.model.resources import TOPICS, BranchId, BranchResult
+from quorate.transactions.model.topics.operations import Join
+from quorate.transactions.node.callbacks import Votes
+from quorate.transactions.node.coordinator.outcomes import RETAINED_MAX
+from quorate.transactions.node.http_api import HttpApi
+from quorate.transactions.node.settings import TransactionsSettings
 from tests.deterministic.transactions.simulated_database import DATA, Key, Server, SimulatedDatabase, Write
 
 Fault = Callable[[], Awaitable[object]]
@@ -318,7 +318,7 @@ class World:
         return application
 
     def retain_few_outcomes(self, count: int = RETAINED_COUNT) -> None:
-        self.patch.setattr("quorate.transactions.coordinator.outcomes.RETAINED_MAX", count)
+        self.patch.setattr("quorate.transactions.node.coordinator.outcomes.RETAINED_MAX", count)
 
     def allow_early_evictions(self) -> None:
         """Accepts `mixed` for a transaction whose outcome the broker evicts before its caller asks, as docs/start/guarantees.md does."""

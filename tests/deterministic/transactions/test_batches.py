@@ -13,13 +13,13 @@ from quorate.errors import BadRequest, Overloaded, QuorateError
 from quorate.protocols.core import Entry, Kind
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
-from quorate.transactions.batches import COMMAND_BYTES_MAX
-from quorate.transactions.commands import BATCH_COUNT_MAX, Command
-from quorate.transactions.coordinator.machine import CoordinatorMachine
-from quorate.transactions.encoding import ResultTag, stamped
-from quorate.transactions.errors import Outcome
-from quorate.transactions.log import CoordinatorLog
-from quorate.transactions.records import GROUP, Branch, Mode
+from quorate.transactions.model.batches import COMMAND_BYTES_MAX
+from quorate.transactions.model.commands import BATCH_COUNT_MAX, Command
+from quorate.transactions.model.encoding import ResultTag, stamped
+from quorate.transactions.model.errors import Outcome
+from quorate.transactions.model.log import CoordinatorLog
+from quorate.transactions.model.records import GROUP, Branch, Mode
+from quorate.transactions.node.coordinator.machine import CoordinatorMachine
 
 BRANCH = Branch("a", Mode.XA, "a")
 

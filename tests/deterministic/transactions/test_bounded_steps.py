@@ -11,18 +11,18 @@ from quorate.errors import BadRequest
 from quorate.protocols.core import Entry, Kind
 from quorate.steps import Steps
 from quorate.testkit.node_simulator.cluster import quiet_cluster
-from quorate.transactions import commands
-from quorate.transactions.coordinator.driver import COUNTED_PER_STEP, PhaseTwoDriver
-from quorate.transactions.coordinator.machine import CoordinatorMachine
-from quorate.transactions.encoding import STEP_ITEMS, ResultTag, stamped
-from quorate.transactions.records import GROUP, KEYS_MAX, Branch, BranchState, Mode, registration
-from quorate.transactions.resources import TOPICS
-from quorate.transactions.topics import operations
-from quorate.transactions.topics.broker import permissions
-from quorate.transactions.topics.broker.machine import DEAD_BYTES_MAX, TopicsMachine
-from quorate.transactions.topics.client.administration import TopicsAdministration
-from quorate.transactions.topics.client.topics import COMMAND_BYTES
-from quorate.transactions.topics.records import COMMAND_OPERATIONS, FAILURES_MAX
+from quorate.transactions.application.topics.administration import TopicsAdministration
+from quorate.transactions.application.topics.topics import COMMAND_BYTES
+from quorate.transactions.model import commands
+from quorate.transactions.model.encoding import STEP_ITEMS, ResultTag, stamped
+from quorate.transactions.model.records import GROUP, KEYS_MAX, Branch, BranchState, Mode, registration
+from quorate.transactions.model.resources import TOPICS
+from quorate.transactions.model.topics import operations
+from quorate.transactions.model.topics.records import COMMAND_OPERATIONS, FAILURES_MAX
+from quorate.transactions.node.broker import permissions
+from quorate.transactions.node.broker.machine import DEAD_BYTES_MAX, TopicsMachine
+from quorate.transactions.node.coordinator.driver import COUNTED_PER_STEP, PhaseTwoDriver
+from quorate.transactions.node.coordinator.machine import CoordinatorMachine
 from tests.support.transactions.topics.topic_log import NOW_MS, gid, row
 
 BRANCH = registration(Branch("b", Mode.AT, "db"))
@@ -156,7 +156,7 @@ def test_requests_for_many_transactions_take_steps_or_pages() -> None:
 
 
 def test_large_publications_do_not_take_the_message_ids_beyond_their_bound(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quorate.transactions.topics.broker.machine.IDS_MAX", 10)
+    monkeypatch.setattr("quorate.transactions.node.broker.machine.IDS_MAX", 10)
 
     assert 10 == len(topic_with(50).ids)
 

@@ -11,17 +11,17 @@ from msgpack import packb
 
 from quorate.protocols.core import Entry, Kind, StateMachine
 from quorate.protocols.shared.sessions import Status
-from quorate.transactions.administration import Administration
-from quorate.transactions.commands import Expire, Expiry, ListUnfinished, Register, Registered
-from quorate.transactions.coordinator.machine import CoordinatorMachine
-from quorate.transactions.encoding import ResultTag, stamped
-from quorate.transactions.errors import Closed
-from quorate.transactions.records import Branch, BranchState, Mode, row_key
-from quorate.transactions.topics.broker.machine import TopicsMachine
-from quorate.transactions.topics.client.administration import TopicsAdministration
-from quorate.transactions.topics.client.topics import ConsumerLoop
-from quorate.transactions.topics.operations import Hold, Join, Publish, Send
-from quorate.transactions.topics.records import FAILURES_MAX, Failure
+from quorate.transactions.application.topics.administration import TopicsAdministration
+from quorate.transactions.application.topics.topics import ConsumerLoop
+from quorate.transactions.model.administration import Administration
+from quorate.transactions.model.commands import Expire, Expiry, ListUnfinished, Register, Registered
+from quorate.transactions.model.encoding import ResultTag, stamped
+from quorate.transactions.model.errors import Closed
+from quorate.transactions.model.records import Branch, BranchState, Mode, row_key
+from quorate.transactions.model.topics.operations import Hold, Join, Publish, Send
+from quorate.transactions.model.topics.records import FAILURES_MAX, Failure
+from quorate.transactions.node.broker.machine import TopicsMachine
+from quorate.transactions.node.coordinator.machine import CoordinatorMachine
 
 NOW_MS = 1_700_000_000_000
 FIRST, SECOND, THIRD, UNKNOWN = (f"{NOW_MS:012x}{number:020x}" for number in range(4))

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from quorate.tasks import gather_all
-from quorate.transactions.batches import LOOP_ITERATIONS, OPEN_MIN, WAIT_S_MAX, GroupCommit
+from quorate.transactions.model.batches import LOOP_ITERATIONS, OPEN_MIN, WAIT_S_MAX, GroupCommit
 
 
 async def leaving_turns(monkeypatch: pytest.MonkeyPatch, *, open_count: int, turn_s: float) -> list[int]:

@@ -4,14 +4,14 @@ import pytest
 
 from quorate.retained_locks import RetainedLocks
 from quorate.transactions import Refused, RolledBack
-from quorate.transactions.client.branches import Branches
-from quorate.transactions.client.host import ActionHost
-from quorate.transactions.client.late_steps import LateSteps
-from quorate.transactions.client.open_transactions import OpenTransactions
-from quorate.transactions.client.scopes import Scope, ScopeTree, Stage
-from quorate.transactions.client.unawaited import UnawaitedCalls
-from quorate.transactions.records import Branch
-from quorate.transactions.sql.open_transaction import OpenTransaction
+from quorate.transactions.application.core.branches import Branches
+from quorate.transactions.application.core.host import ActionHost
+from quorate.transactions.application.core.late_steps import LateSteps
+from quorate.transactions.application.core.open_transactions import OpenTransactions
+from quorate.transactions.application.core.scopes import Scope, ScopeTree, Stage
+from quorate.transactions.application.core.unawaited import UnawaitedCalls
+from quorate.transactions.application.sql.open_transaction import OpenTransaction
+from quorate.transactions.model.records import Branch
 from tests.support.transactions.programs.generator import generate
 from tests.support.transactions.programs.history import Rule
 from tests.support.transactions.programs.simulated.processes import open_consumers
@@ -89,7 +89,7 @@ def sessions_do_not_flush(patch: pytest.MonkeyPatch) -> None:
 
 
 def every_refusal_proves_that_nothing_happened(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr("quorate.transactions.actions.failures.is_application_refusal", lambda error: isinstance(error, Refused))
+    patch.setattr("quorate.transactions.application.actions.failures.is_application_refusal", lambda error: isinstance(error, Refused))
 
 
 def messages_are_dropped(patch: pytest.MonkeyPatch) -> None:

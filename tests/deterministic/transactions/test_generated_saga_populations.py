@@ -3,12 +3,12 @@
 import pytest
 
 from quorate.cluster.node.capacity.quota import RESERVE_SHARE, Quota
-from quorate.transactions.coordinator.sagas import transitions
-from quorate.transactions.coordinator.sagas.queues import DeclinedRuns, ReadyRuns
-from quorate.transactions.coordinator.sagas.space import Space
-from quorate.transactions.coordinator.sagas.table import RunTable
-from quorate.transactions.sagas.attempts import Attempt
-from quorate.transactions.sagas.journal import Journal
+from quorate.transactions.application.sagas.attempts import Attempt
+from quorate.transactions.application.sagas.journal import Journal
+from quorate.transactions.node.coordinator.sagas import transitions
+from quorate.transactions.node.coordinator.sagas.queues import DeclinedRuns, ReadyRuns
+from quorate.transactions.node.coordinator.sagas.space import Space
+from quorate.transactions.node.coordinator.sagas.table import RunTable
 from tests.support.seeds import campaign_seeds, first_in_gate
 from tests.support.transactions.programs.sagas.campaign import require_no_violation
 from tests.support.transactions.programs.sagas.populations.campaign import run
@@ -128,7 +128,7 @@ def the_overdraft_is_unlimited(patch: pytest.MonkeyPatch) -> None:
 
 
 def a_run_waits_for_space_in_its_slot(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr("quorate.transactions.sagas.journal.POSTPONABLE", ())
+    patch.setattr("quorate.transactions.application.sagas.journal.POSTPONABLE", ())
 
 
 def runs_use_up_the_reserve_of_locks(patch: pytest.MonkeyPatch) -> None:
@@ -140,7 +140,7 @@ def every_crash_counts_as_an_attempt(patch: pytest.MonkeyPatch) -> None:
 
 
 def suspects_are_not_kept_apart(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr("quorate.transactions.coordinator.sagas.scheduler.SUSPECT_COUNT", 100)
+    patch.setattr("quorate.transactions.node.coordinator.sagas.scheduler.SUSPECT_COUNT", 100)
 
 
 def lost_workers_are_counted_for_longer(patch: pytest.MonkeyPatch) -> None:

@@ -3,17 +3,17 @@
 import pytest
 
 from quorate.testkit.node_simulator.settings import CONSENSUS
-from quorate.transactions.actions.failures import failure_of
-from quorate.transactions.client.late_steps import LateSteps
-from quorate.transactions.client.unawaited import UnawaitedCalls
-from quorate.transactions.coordinator.sagas import transitions
-from quorate.transactions.coordinator.sagas.decisions import SagaDecisions
-from quorate.transactions.coordinator.sagas.scheduler import Scheduler
-from quorate.transactions.records import Branch
-from quorate.transactions.sagas.attempts import ExternalAttempt
-from quorate.transactions.sagas.execution import Execution
-from quorate.transactions.sagas.records import Run, RunState
-from quorate.transactions.sql.results import Results
+from quorate.transactions.application.actions.failures import failure_of
+from quorate.transactions.application.core.late_steps import LateSteps
+from quorate.transactions.application.core.unawaited import UnawaitedCalls
+from quorate.transactions.application.sagas.attempts import ExternalAttempt
+from quorate.transactions.application.sagas.execution import Execution
+from quorate.transactions.application.sql.results import Results
+from quorate.transactions.model.records import Branch
+from quorate.transactions.model.sagas.records import Run, RunState
+from quorate.transactions.node.coordinator.sagas import transitions
+from quorate.transactions.node.coordinator.sagas.decisions import SagaDecisions
+from quorate.transactions.node.coordinator.sagas.scheduler import Scheduler
 from tests.support.seeds import campaign_seeds, first_in_gate
 from tests.support.transactions.programs.sagas.campaign import SWEPT, first_saga, require_no_violation, run, sweep
 from tests.support.transactions.programs.sagas.generator import generate
@@ -81,7 +81,7 @@ def test_a_generated_saga_survives_a_fault_at_every_point(seed: int, kind: Fault
 
 
 def test_a_shutdown_that_interrupts_a_step_hands_the_run_over_although_its_finally_block_has_an_operation() -> None:
-    scenario = saga(Operation(3, Kind.TRY, body=(SLOW_STEP,), cleanup=(Operation(2, Kind.STEP),)), starter=Starter.RUNNER)
+    scenario = saga(Operation(3, Kind.TRY, body=(SLOW_STEP,), cleanup=(Operation(2, Kind.STEP),)), starter=Starter.WORKER)
     verdict = run(scenario._replace(faults=(Fault(FaultKind.SHUT_DOWN, 0, 0.5),)))
     assert any(each.detail is Ending.INTERRUPTED for each in verdict.history.events)
     require_no_violation([verdict])
@@ -100,12 +100,12 @@ def test_a_handle_that_knows_only_the_id_follows_a_restart_that_it_has_missed() 
 
 
 @pytest.mark.full
-def test_a_runner_that_is_lost_before_its_attempt_does_not_excuse_an_earlier_one() -> None:
+def test_a_worker_that_is_lost_before_its_attempt_does_not_excuse_an_earlier_one() -> None:
     broken = Operation(1, Kind.LIMITED, endings=(Ending.FAILS,) * 3)
     require_no_violation([run(struck(saga(broken), FaultKind.KILL, "after CLAIM_RUN", -1))])
 
 
-def stale_runners_are_not_fenced(patch: pytest.MonkeyPatch) -> None:
+def stale_workers_are_not_fenced(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(SagaDecisions, "_is_fenced", lambda *arguments: False)
 
 
@@ -121,8 +121,8 @@ def every_refusal_is_believed(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(ExternalAttempt, "_failure", lambda attempt, error, count: failure_of(error, count, is_clean=True))
 
 
-def a_cancellation_does_not_wait_for_the_runner(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(LateSteps, "with_result", lambda late_steps, gid, branch: branch)  # The runner's own copy would hide the loss.
+def a_cancellation_does_not_wait_for_the_worker(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(LateSteps, "with_result", lambda late_steps, gid, branch: branch)  # The worker's own copy would hide the loss.
     cancelled = transitions.cancelled
     patch.setattr(transitions, "cancelled", lambda run, reason, now_ms: transitions.woken(cancelled(run, reason, now_ms), now_ms))
 
@@ -178,13 +178,13 @@ SENT_TWICE = (Request(Verb.SEND, 1, 0, value="paid event-1"), Request(Verb.SEND,
 BROKEN = Operation(1, Kind.LIMITED, endings=(Ending.FAILS,) * 2, is_caught=True, is_attempted=True)
 LIMITED = Operation(1, Kind.LIMITED, endings=(Ending.FAILS,))
 ABLATIONS = {
-    stale_runners_are_not_fenced: (Rule.VALUE, saga(STEP, Operation(2, Kind.RECORD, 5)), FaultKind.PAUSE, EFFECT),
+    stale_workers_are_not_fenced: (Rule.VALUE, saga(STEP, Operation(2, Kind.RECORD, 5)), FaultKind.PAUSE, EFFECT),
     results_are_not_stored: (Rule.VALUE, saga(Operation(1, Kind.LOCAL)), FaultKind.KILL, "after a local commit", 1),
     duplicates_are_applied: (Rule.NO_PROGRESS, saga(LIMITED), FaultKind.KILL_LEADER, "after ADVANCE_RUN"),
     every_refusal_is_believed: (Rule.VALUE, saga(Operation(1, Kind.STEP, endings=(Ending.FAILS, Ending.REFUSES)))),
-    a_cancellation_does_not_wait_for_the_runner: (Rule.COMPENSATION, saga(SLOW_STEP, requests=CANCEL)),
+    a_cancellation_does_not_wait_for_the_worker: (Rule.COMPENSATION, saga(SLOW_STEP, requests=CANCEL)),
     a_late_step_is_not_compensated_again: (Rule.COMPENSATION, saga(STEP, REFUSE), FaultKind.PAUSE, EFFECT),
-    dropped_runs_are_not_offered_again: (Rule.NO_PROGRESS, saga(STEP, starter=Starter.IMPATIENT_RUNNER)),
+    dropped_runs_are_not_offered_again: (Rule.NO_PROGRESS, saga(STEP, starter=Starter.IMPATIENT_WORKER)),
     a_new_leader_restarts_the_timers: (Rule.TIMER, saga(Operation(1, Kind.SLEEP, 18)), FaultKind.KILL_LEADER, "after ADVANCE_RUN", 0, 6),
     a_takeover_forgets_the_attempts: (Rule.ATTEMPTS, saga(Operation(1, Kind.ONCE)), FaultKind.KILL, EFFECT),
     compensations_run_concurrently: (Rule.ORDER, saga(*SWEPT_BODIES["rollback"])),

@@ -9,13 +9,13 @@ import pytest
 from msgpack import Unpacker, packb, unpackb
 
 from quorate.protocols.core import Entry, Kind
-from quorate.transactions.commands import Command, Query
-from quorate.transactions.coordinator.machine import CoordinatorMachine
-from quorate.transactions.encoding import ResultTag, stamped
-from quorate.transactions.records import BranchState, Mode
-from quorate.transactions.topics import operations
-from quorate.transactions.topics.broker.machine import TopicsMachine
-from quorate.transactions.topics.operations import Operation
+from quorate.transactions.model.commands import Command, Query
+from quorate.transactions.model.encoding import ResultTag, stamped
+from quorate.transactions.model.records import BranchState, Mode
+from quorate.transactions.model.topics import operations
+from quorate.transactions.model.topics.operations import Operation
+from quorate.transactions.node.broker.machine import TopicsMachine
+from quorate.transactions.node.coordinator.machine import CoordinatorMachine
 
 NOW_MS = 1_700_000_000_000
 HOUR_MS = 3_600_000
@@ -27,7 +27,7 @@ History = Iterator[tuple[int, object, object]]
 
 @pytest.fixture(autouse=True)
 def few_outcomes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quorate.transactions.coordinator.outcomes.RETAINED_MAX", 12)
+    monkeypatch.setattr("quorate.transactions.node.coordinator.outcomes.RETAINED_MAX", 12)
 
 
 def new_machine(kind: type[Machine], version: int) -> Any:
@@ -128,7 +128,7 @@ def state(value: Any) -> Any:
 def test_a_replica_that_is_restored_from_snapshots_keeps_the_state_of_one_that_is_not(
     kind: type[Machine], history: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("quorate.transactions.coordinator.log_clock.PERIOD_MS", HOUR_MS)
+    monkeypatch.setattr("quorate.transactions.node.coordinator.log_clock.PERIOD_MS", HOUR_MS)
     machine = new_machine(kind, kind.newest_version)
     replica = restored(machine)
     for index, (now_ms, command, _) in enumerate(history(1, machine)):

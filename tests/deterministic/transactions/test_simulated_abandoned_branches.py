@@ -9,14 +9,14 @@ from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
 from quorate.testkit.node_simulator.loop import Process
 from quorate.transactions import Coordinator
-from quorate.transactions.client.registrar import Registrar
-from quorate.transactions.client.status_checks import StatusCheckResponder
-from quorate.transactions.coordinator import groups
-from quorate.transactions.log import CoordinatorLog
-from quorate.transactions.resources import BranchId, DecidingResource
-from quorate.transactions.topics.broker.service import TopicsService
-from quorate.transactions.topics.client.administration import TopicsAdministration
-from quorate.transactions.topics.operations import Decide
+from quorate.transactions.application.core.registrar import Registrar
+from quorate.transactions.application.core.status_checks import StatusCheckResponder
+from quorate.transactions.application.topics.administration import TopicsAdministration
+from quorate.transactions.model.log import CoordinatorLog
+from quorate.transactions.model.resources import BranchId, DecidingResource
+from quorate.transactions.model.topics.operations import Decide
+from quorate.transactions.node import groups
+from quorate.transactions.node.broker.service import TopicsService
 from tests.support.transactions.memory_database import MemoryDatabase, MemoryWork, Server
 
 SETTLE_NS = 8 * SECOND
@@ -98,7 +98,7 @@ def test_if_the_group_does_not_ask_for_the_decision_the_message_is_published_wit
 
 
 def test_without_presumed_abort_the_branches_stay_undecided(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quorate.transactions.coordinator.service.roll_back_unknown", nothing)
+    monkeypatch.setattr("quorate.transactions.node.service.roll_back_unknown", nothing)
 
     assert (False, 0, True) == abandon(monkeypatch, is_decided=False)
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from quorate.transactions.resources import Work
+from quorate.transactions.model.resources import Work
 from tests.contracts.resource_manager import COORDINATOR, ResourceManagerContract
 from tests.deterministic.transactions.simulated_database import DATA, Key, Server, Session, SimulatedDatabase
 

@@ -19,13 +19,13 @@ from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
 from quorate.testkit.node_simulator.host import Host
 from quorate.transactions import Coordinator, Outcome
-from quorate.transactions.client.open_branch import OpenBranch, OpenBranchStatus
-from quorate.transactions.client.registrar import Registrar
-from quorate.transactions.coordinator.driver import PhaseTwoDriver
-from quorate.transactions.coordinator.machine import CoordinatorMachine
-from quorate.transactions.log import CoordinatorLog
-from quorate.transactions.records import GROUP
-from quorate.transactions.resources import BranchId, BranchResult
+from quorate.transactions.application.core.open_branch import OpenBranch, OpenBranchStatus
+from quorate.transactions.application.core.registrar import Registrar
+from quorate.transactions.model.log import CoordinatorLog
+from quorate.transactions.model.records import GROUP
+from quorate.transactions.model.resources import BranchId, BranchResult
+from quorate.transactions.node.coordinator.driver import PhaseTwoDriver
+from quorate.transactions.node.coordinator.machine import CoordinatorMachine
 from tests.support.transactions.memory_database import MemoryDatabase, MemoryWork, Server
 
 BALANCE, AMOUNT = 100, 7
@@ -383,7 +383,7 @@ def decides_twice(patch: pytest.MonkeyPatch) -> None:
 
 def no_expiry(patch: pytest.MonkeyPatch) -> None:
     """The coordinator never rolls back for a caller that is dead or late."""
-    patch.setattr("quorate.transactions.coordinator.driver.EXPIRED_MAX", 0)
+    patch.setattr("quorate.transactions.node.coordinator.driver.EXPIRED_MAX", 0)
 
 
 def prepares_before_logging(patch: pytest.MonkeyPatch) -> None:

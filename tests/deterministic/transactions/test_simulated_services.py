@@ -14,20 +14,20 @@ import pytest
 from quorate.clock import unix_ms
 from quorate.errors import Uncertain
 from quorate.transactions import Outcome
-from quorate.transactions.client.participants import Participants
-from quorate.transactions.client.recovery import Recovery
-from quorate.transactions.coordinator import retention
-from quorate.transactions.coordinator.decisions import Decisions
-from quorate.transactions.coordinator.driver import PhaseTwoDriver
-from quorate.transactions.coordinator.http_api import HttpApi
-from quorate.transactions.coordinator.log_clock import LogClock
-from quorate.transactions.coordinator.outcomes import Outcomes
-from quorate.transactions.log import CoordinatorLog
-from quorate.transactions.records import GROUP, TransactionRecord, began_ms
-from quorate.transactions.resources import TOPICS, DecidingResource
-from quorate.transactions.topics.broker.delivery import Delivery
-from quorate.transactions.topics.broker.machine import TopicsMachine
-from quorate.transactions.verdicts import Verdict
+from quorate.transactions.application.core.participants import Participants
+from quorate.transactions.application.core.recovery import Recovery
+from quorate.transactions.model.log import CoordinatorLog
+from quorate.transactions.model.records import GROUP, TransactionRecord, began_ms
+from quorate.transactions.model.resources import TOPICS, DecidingResource
+from quorate.transactions.model.verdicts import Verdict
+from quorate.transactions.node import retention
+from quorate.transactions.node.broker.delivery import Delivery
+from quorate.transactions.node.broker.machine import TopicsMachine
+from quorate.transactions.node.coordinator.decisions import Decisions
+from quorate.transactions.node.coordinator.driver import PhaseTwoDriver
+from quorate.transactions.node.coordinator.log_clock import LogClock
+from quorate.transactions.node.coordinator.outcomes import Outcomes
+from quorate.transactions.node.http_api import HttpApi
 from tests.deterministic.transactions.simulated_database import Server, SimulatedDatabase, Write
 from tests.deterministic.transactions.simulated_services import (
     AT,
@@ -516,7 +516,7 @@ def unknown_counts_as_rolled_back(patch: Patch) -> None:
     async def rolled_back(*_: object, timeout: float) -> Outcome:
         return Outcome.ROLLED_BACK
 
-    patch.setattr("quorate.transactions.client.outcomes._in_databases", rolled_back)
+    patch.setattr("quorate.transactions.application.core.outcomes._in_databases", rolled_back)
 
 
 def the_decision_counts_as_the_outcome(patch: Patch) -> None:
@@ -536,11 +536,11 @@ def http_records_any_rollback(patch: Patch) -> None:
 
 def no_key_holder(patch: Patch) -> None:
     patch.setattr(Decisions, "_key_holder", lambda *_: None)
-    patch.setattr("quorate.transactions.coordinator.idempotency.IdempotencyKeys.take", lambda *_: None)  # It expects one holder.
+    patch.setattr("quorate.transactions.node.coordinator.idempotency.IdempotencyKeys.take", lambda *_: None)  # It expects one holder.
 
 
 def all_services_share_their_keys(patch: Patch) -> None:
-    patch.setattr("quorate.transactions.api.coordinator_client.scoped_key", lambda service, key: key)
+    patch.setattr("quorate.transactions.application.api.coordinator.scoped_key", lambda service, key: key)
 
 
 def no_recorded_count(patch: Patch) -> None:
@@ -573,7 +573,7 @@ def ids_from_the_future_are_forgotten_without_a_trace(patch: Patch) -> None:
 
 
 def unbounded_steps(patch: Patch) -> None:
-    patch.setattr("quorate.transactions.coordinator.log_clock.STEP_MS_MAX", 2 * YEAR_MS)
+    patch.setattr("quorate.transactions.node.coordinator.log_clock.STEP_MS_MAX", 2 * YEAR_MS)
 
 
 def deduplication_by_the_wall_clock(patch: Patch) -> None:
@@ -591,7 +591,7 @@ def deadlines_by_the_wall_clock(patch: Patch) -> None:
 
 
 def the_driver_accepts_negative_ages(patch: Patch) -> None:
-    patch.setattr("quorate.transactions.coordinator.driver.abs", lambda age_ms: age_ms, raising=False)
+    patch.setattr("quorate.transactions.node.coordinator.driver.abs", lambda age_ms: age_ms, raising=False)
 
 
 def the_broker_accepts_negative_ages(patch: Patch) -> None:
@@ -621,7 +621,7 @@ def cleanup_regardless_of_what_is_unfinished(patch: Patch) -> None:
 
 
 def a_missing_record_counts_at_any_age(patch: Patch) -> None:
-    patch.setattr("quorate.transactions.client.protocol.abs", lambda age_ms: 0, raising=False)
+    patch.setattr("quorate.transactions.application.core.protocol.abs", lambda age_ms: 0, raising=False)
 
 
 def no_recovery_scan(patch: Patch) -> None:
@@ -633,7 +633,7 @@ def a_resolution_follows_the_decision(patch: Patch) -> None:
 
 
 def the_scan_ignores_resolutions(patch: Patch) -> None:
-    patch.setattr("quorate.transactions.client.recovery.RESOLVED", "another reason")
+    patch.setattr("quorate.transactions.application.core.recovery.RESOLVED", "another reason")
 
 
 def not_durable(*purposes: Write) -> Callable[[Patch], None]:

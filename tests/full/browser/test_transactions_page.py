@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from quorate.transactions.coordinator.page import render
-from quorate.transactions.status_report import StatusReport
+from quorate.transactions.model.status_report import StatusReport
+from quorate.transactions.node.page import render
 from tests.full.browser.chromium import missing, opened
 from tests.full.transactions.made_survey import NOW_MS, survey
 

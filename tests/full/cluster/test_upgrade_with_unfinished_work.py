@@ -10,7 +10,7 @@ from quorate.cluster.local import LocalCluster
 from quorate.cluster.replicated_log import DEFAULT_GROUP, FIRST_OWN_GROUPS
 from quorate.protocols.engines import ENGINES
 from quorate.transactions import Coordinator, Outcome
-from quorate.transactions.administration import Administration
+from quorate.transactions.model.administration import Administration
 from tests.support.databases import postgresql
 from tests.support.engines import MANUAL_FAILOVER
 from tests.support.older_release import install_older_release

@@ -21,7 +21,7 @@ from quorate.django import is_first_delivery
 from quorate.django.actions import _Phase, _run_phase
 from quorate.django.durability import acknowledged
 from quorate.errors import Uncertain
-from quorate.transactions.resources import BranchId, Operation
+from quorate.transactions.model.resources import BranchId, Operation
 from uuid import uuid4
 
 gid = uuid4().hex

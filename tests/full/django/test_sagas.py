@@ -70,8 +70,8 @@ def test_a_signal_in_the_outbox_beats_the_timer_and_a_different_start_is_refused
         from unittest.mock import patch
         from quorate.sync.bridge.calls import run as on_loop
         from quorate.transactions import Closed
-        from quorate.transactions.outbox.relay import Relay
-        from quorate.transactions.sagas.commands import WakeRuns
+        from quorate.transactions.application.outbox.relay import Relay
+        from quorate.transactions.model.sagas.commands import WakeRuns
 
         @coordinator.saga("invoice", version=1)
         def invoice(saga, cents):
@@ -106,7 +106,7 @@ def test_only_sagas_need_the_second_migration_and_old_results_are_deleted(projec
         from orders.actions import order
         from quorate.clock import unix_ms
         from quorate.sync.bridge.calls import run as on_loop
-        from quorate.transactions.sagas.commands import Intervention
+        from quorate.transactions.model.sagas.commands import Intervention
 
         def clean(days):
             on_loop(lambda: inner._participants.resources["shop"].remove_old(unix_ms() + days * 86_400_000))

@@ -149,7 +149,7 @@ def test_tests_use_a_real_cluster_only_if_it_is_set_for_them(project: Project, c
     assert "False\n" == project.python(look)
 
     project.quorate["TEST"] = {"ENDPOINTS": cluster.endpoints}
-    project.manage("test", "trial")  # Quorate's own connections must not keep the runner from dropping the database.
+    project.manage("test", "trial")  # Quorate's own connections must not keep the worker from dropping the database.
 
     assert ("True\n", []) == (project.python(look), project.sql("SELECT * FROM quorate_coordinator"))
 

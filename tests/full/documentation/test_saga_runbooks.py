@@ -11,8 +11,8 @@ from quorate.cluster.dashboard.alarms import Runbook
 from quorate.cluster.security.tls.credentials import Credentials
 from quorate.errors import Forbidden
 from quorate.transactions import RolledBack
-from quorate.transactions.coordinator.sagas.summary import ALARMING_RUN_COUNT
-from quorate.transactions.records import GROUP
+from quorate.transactions.model.records import GROUP
+from quorate.transactions.node.coordinator.sagas.summary import ALARMING_RUN_COUNT
 from tests.support.documentation.pages import page
 from tests.support.documentation.runbooks import Operator, operator
 from tests.support.older_release import RELEASE_0_4, install_older_release
@@ -69,9 +69,9 @@ async def test_runs_continue_after_a_faulty_release_and_a_removed_version(operat
             await asyncio.to_thread(operator.follow, title, 1)
             await asyncio.gather(shop.reaches("a"), shop.reaches("b"))
 
-        await operator.alarm(Runbook.SAGAS, "no connected runner offers version 1 of shop/checkout, so 2 runs")
+        await operator.alarm(Runbook.SAGAS, "no connected worker offers version 1 of shop/checkout, so 2 runs")
         versions = json.loads(await run(operator, "quorate sagas --json"))["sagas"]
-        assert [(1, 2, 0), (2, 0, 1)] == [(each["version"], each["run_count"], each["runner_count"]) for each in versions]
+        assert [(1, 2, 0), (2, 0, 1)] == [(each["version"], each["run_count"], each["worker_count"]) for each in versions]
         metrics = await run(operator, "curl -fsS " + " ".join(f"http://{cluster.http_address(name)}/metrics" for name in cluster.names))
         assert 'quorate_sagas_ownerless_runs{saga="shop/checkout",version="1"} 2.0' in metrics
         async with shop.coordinator.run_sagas():

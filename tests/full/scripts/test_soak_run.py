@@ -23,6 +23,6 @@ def test_a_round_passes_and_is_recorded(tmp_path: Path) -> None:
     row = json.loads((tmp_path / "soak/rounds.jsonl").read_text())
     assert row["faults"]
     assert all(row["operations"][name] for name in ("keys", "etcd", "locks", "xa", "at", "outbox", "sync_lock"))
-    assert all(row["operations"][name] for name in ("durable_commit", "durable_cancel", "runner_restart", "wake_sleeper1"))
+    assert all(row["operations"][name] for name in ("durable_commit", "durable_cancel", "worker_restart", "wake_sleeper1"))
     assert all(row["usage"][process]["tasks"] for process in ("application", "nodes"))
     assert all(row["usage"][process]["heap_mib"] for process in ("application", "n1", "n2", "n3"))

@@ -7,10 +7,10 @@ import uvloop
 
 from quorate.errors import Unavailable
 from quorate.testkit.chaos.workloads.transactions.application import Application, main
-from quorate.transactions.api.declared_database import Database
-from quorate.transactions.resources import BranchId, BranchResult, Operation
-from quorate.transactions.sql import database as sql
-from quorate.transactions.sql.database import SqlDatabase
+from quorate.transactions.application.api.database import Database
+from quorate.transactions.application.sql import database as sql
+from quorate.transactions.application.sql.database import SqlDatabase
+from quorate.transactions.model.resources import BranchId, BranchResult, Operation
 
 
 class FaultyDatabase(SqlDatabase):

@@ -1,7 +1,7 @@
 """Unfinished transactions of every kind, for pages and lists."""
 
-from quorate.transactions.records import Branch, BranchState, Mode, State, TransactionRecord
-from quorate.transactions.status_report import PendingBranch, StatusReport, UnfinishedTransaction
+from quorate.transactions.model.records import Branch, BranchState, Mode, State, TransactionRecord
+from quorate.transactions.model.status_report import PendingBranch, StatusReport, UnfinishedTransaction
 
 NOW_MS = 1_700_000_000_000
 

@@ -10,7 +10,7 @@ import pytest
 from quorate import BadRequest, connect
 from quorate.cluster.local import LocalCluster
 from quorate.transactions import Coordinator, Outcome
-from quorate.transactions.administration import Administration
+from quorate.transactions.model.administration import Administration
 from tests.support.older_release import RELEASE_0_3, install_older_release
 from tests.support.transactions.services import new_stock, stock_of, until_ended
 from tests.support.waiting import until

@@ -26,9 +26,9 @@ from quorate.testkit.chaos.workloads.transactions.workload import TransactionsWo
 from quorate.testkit.checkers.checks import check
 from quorate.testkit.checkers.histories.recorder import Recorder
 from quorate.testkit.checkers.verdict import Budget, Validity, Verdict
-from quorate.transactions.administration import Administration
-from quorate.transactions.owners import handlers_of
-from quorate.transactions.records import Mode
+from quorate.transactions.model.administration import Administration
+from quorate.transactions.model.owners import handlers_of
+from quorate.transactions.model.records import Mode
 from tests.support.cluster.processes import running_cluster
 from tests.support.databases import PostgreSQL, Server, running
 from tests.support.runs import require_passed, until_acknowledged

@@ -8,9 +8,9 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from quorate import connect
-from quorate.transactions.administration import Administration
-from quorate.transactions.errors import Outcome
-from quorate.transactions.records import Branch, Mode, row_key
+from quorate.transactions.model.administration import Administration
+from quorate.transactions.model.errors import Outcome
+from quorate.transactions.model.records import Branch, Mode, row_key
 from tests.full.transactions.live_cluster import World
 from tests.support.cli.command import Command, Ran
 

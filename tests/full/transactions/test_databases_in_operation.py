@@ -20,11 +20,11 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from quorate import connect
 from quorate.transactions import Coordinator
-from quorate.transactions.administration import Administration
-from quorate.transactions.errors import Outcome
-from quorate.transactions.records import RESOLUTIONS, Branch, Mode, State
-from quorate.transactions.resources import BranchId
-from quorate.transactions.sql.database import SqlDatabase
+from quorate.transactions.application.sql.database import SqlDatabase
+from quorate.transactions.model.administration import Administration
+from quorate.transactions.model.errors import Outcome
+from quorate.transactions.model.records import RESOLUTIONS, Branch, Mode, State
+from quorate.transactions.model.resources import BranchId
 from tests.full.transactions.live_cluster import Node, World
 from tests.support.cli.command import Command
 from tests.support.databases import WITH_MYSQL, Server, mariadb, mysql, mysql8, postgresql

@@ -14,8 +14,8 @@ from quorate.cli.transactions import unfinished
 from quorate.cluster.backup.restoring import restore
 from quorate.cluster.backup.taking import take
 from quorate.transactions import Coordinator
-from quorate.transactions.administration import Administration
-from quorate.transactions.records import Branch, Mode
+from quorate.transactions.model.administration import Administration
+from quorate.transactions.model.records import Branch, Mode
 from tests.support.cli.command import Command, Ran
 from tests.support.cluster.node.single_node import alone, running
 from tests.support.waiting import PATIENCE_S

@@ -11,8 +11,8 @@ import pytest
 from quorate import connect
 from quorate.errors import Unavailable
 from quorate.transactions import Outcome
-from quorate.transactions.administration import Administration
-from quorate.transactions.records import GROUP
+from quorate.transactions.model.administration import Administration
+from quorate.transactions.model.records import GROUP
 from tests.support.databases import postgresql
 from tests.support.transactions.live_bank import FIRST, LASTS_S, SECOND, Bank, bank
 from tests.support.waiting import PATIENCE_S, until
@@ -41,7 +41,7 @@ async def test_the_next_leader_determines_the_outcome_of_an_unreplicated_decisio
 ) -> None:
     """The decision is not reported before it is replicated. If the next leader lacks it, the caller retries."""
     monkeypatch.setattr(
-        "quorate.transactions.client.protocol.DECIDE_TIMEOUT_S", LASTS_S
+        "quorate.transactions.application.core.protocol.DECIDE_TIMEOUT_S", LASTS_S
     )  # two nodes may take longer to start than the caller would keep retrying
     leader = await bank.leader()
     others = [name for name in bank.cluster.names if name != leader]

@@ -9,9 +9,9 @@ from aiohttp import web
 
 from quorate import connect
 from quorate.errors import Refused
-from quorate.transactions.administration import Administration
-from quorate.transactions.api.coordinator_client import Coordinator
-from quorate.transactions.errors import Outcome
+from quorate.transactions.application.api.coordinator import Coordinator
+from quorate.transactions.model.administration import Administration
+from quorate.transactions.model.errors import Outcome
 from tests.full.transactions.live_cluster import Node, World
 from tests.full.transactions.web_service import WebService, listening
 from tests.support.waiting import doubling

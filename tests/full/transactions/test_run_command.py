@@ -19,7 +19,7 @@ from quorate.cluster.client import Client
 from quorate.cluster.local.ports import free_ports
 from quorate.cluster.node.process.termination import KILLED
 from quorate.transactions import Coordinator
-from quorate.transactions.administration import Administration
+from quorate.transactions.model.administration import Administration
 from tests.full.transactions.web_service import WebService, listening
 from tests.support.cluster.processes import STEADY, running_cluster
 from tests.support.databases import Server, as_administrator, mariadb, postgresql

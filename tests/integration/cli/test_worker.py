@@ -16,7 +16,7 @@ from quorate.cli.dispatch import run
 from quorate.cli.transactions.worker import worker as command
 from quorate.cluster.local import LocalCluster
 from quorate.sync.transactions import Coordinator
-from quorate.transactions.sagas.runner import CONCURRENCY, SHUTDOWN_TIMEOUT_S
+from quorate.transactions.application.sagas.worker import CONCURRENCY, SHUTDOWN_TIMEOUT_S
 from tests.support.cluster.processes import running_cluster
 from tests.support.paths import ROOT
 from tests.support.waiting import PATIENCE_S, wait_until

@@ -25,7 +25,7 @@ from quorate.sql_engines import make_engine, make_sync_engine
 from quorate.sync.transactions import Coordinator
 from quorate.testkit.databases.servers import MariaDB, PostgreSQL
 from quorate.transactions import JetStream, OutboxMessage, RabbitMQ, RedisStreams
-from quorate.transactions.sql.connections import Connections
+from quorate.transactions.application.sql.connections import Connections
 from tests.support.cli.command import Command, quorate
 from tests.support.databases import Server, as_administrator, mariadb, running
 from tests.support.plain_servers import PlainServer, plain_server

@@ -21,8 +21,8 @@ from werkzeug.test import create_environ
 from quorate import transactions as aio
 from quorate.sync import BadRequest, ServiceClient, embedded
 from quorate.sync.transactions import Closed, Coordinator, NotJoined, RolledBack, TransactionMiddleware, detached
-from quorate.transactions.client.current import current
-from quorate.transactions.header import HEADER
+from quorate.transactions.application.core.current import current
+from quorate.transactions.model.header import HEADER
 from tests.support.databases import postgresql
 from tests.support.sync.wsgi import serving
 from tests.support.waiting import PATIENCE_S, wait_until

@@ -6,9 +6,9 @@ from importlib import import_module, invalidate_caches
 import pytest
 
 from quorate.errors import REGISTRY, BadRequest
-from quorate.transactions.sagas.failures import exception_of, pack_refusal
-from quorate.transactions.sagas.records import Step, StepKind, StepState
-from quorate.transactions.sagas.values import decode, encode
+from quorate.transactions.application.sagas.failures import exception_of, pack_refusal
+from quorate.transactions.application.sagas.values import decode, encode
+from quorate.transactions.model.sagas.records import Step, StepKind, StepState
 
 CLASSES = """
 from dataclasses import dataclass

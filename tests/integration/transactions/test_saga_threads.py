@@ -7,8 +7,8 @@ import pytest
 
 from quorate import embedded
 from quorate.transactions import Coordinator, Refused, RolledBack
-from quorate.transactions.coordinator.driver import PhaseTwoDriver
-from quorate.transactions.sagas import runner
+from quorate.transactions.application.sagas import worker
+from quorate.transactions.node.coordinator.driver import PhaseTwoDriver
 from tests.support.waiting import PATIENCE_S, until
 
 
@@ -74,7 +74,7 @@ async def test_a_step_that_has_timed_out_is_compensated_after_its_thread_has_end
 @pytest.mark.full
 @pytest.mark.parametrize("options", [{"timeout": 0.05}, {}], ids=["timeout", "shutdown"])
 async def test_a_thread_that_outlives_its_worker_is_compensated_after_it_has_ended(tmp_path, monkeypatch, may_return, options):
-    monkeypatch.setattr(runner, "HANDOVER_S", 0.01)
+    monkeypatch.setattr(worker, "HANDOVER_S", 0.01)
     async with embedded(tmp_path) as client:
         events, has_stopped = [], asyncio.Event()
         leaving, staying = (Worker(client, events, may_return, attempts=1, **options) for _ in range(2))

@@ -15,10 +15,10 @@ from opentelemetry.trace import SpanKind
 from quorate import Client, tracing
 from quorate.sync import transactions as sync
 from quorate.transactions import Coordinator, DuplicateTransaction, RolledBack, detached
-from quorate.transactions.header import HEADER
-from quorate.transactions.log import CoordinatorLog
-from quorate.transactions.topics.client import topics
-from quorate.transactions.topics.records import BODY_BYTES_MAX
+from quorate.transactions.application.topics import topics
+from quorate.transactions.model.header import HEADER
+from quorate.transactions.model.log import CoordinatorLog
+from quorate.transactions.model.topics.records import BODY_BYTES_MAX
 from tests.support.databases import mariadb, postgresql
 from tests.support.sync.bank import Store, add, coordinator, only_with_all, store
 from tests.support.tracing import Spans, recording

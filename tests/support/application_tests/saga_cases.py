@@ -114,7 +114,7 @@ def test_a_signal_needs_no_time(quorate_cluster, running):
 
 
 def test_a_step_that_advances_time_is_not_taken_over(quorate_cluster, running):
-    quorate_cluster.advance(60)  # A new leader presumes no runner dead.
+    quorate_cluster.advance(60)  # A new leader presumes no worker dead.
     quorate_cluster._sagas._service.sagas.scheduler._abandon = lambda *_: calls.append("presumed dead")
     hooks["reserve"] = lambda: quorate_cluster.advance(HOUR)
     order.start("a")
@@ -136,7 +136,7 @@ def test_a_failed_compensation_is_retried(quorate_cluster, running):
     assert ["failed"] * 8 + ["undo notify", "undo reserve"] == calls[2:]
 
 
-def test_time_passes_without_a_runner_and_for_a_stuck_run(quorate_cluster):
+def test_time_passes_without_a_worker_and_for_a_stuck_run(quorate_cluster):
     run = order.start("a", "soon")
     quorate_cluster.advance(HOUR)
     assert "ready" == run.status().state
@@ -179,26 +179,26 @@ async def test_an_asyncio_saga_sleeps_for_thirty_days(quorate_cluster, repetitio
 
 
 @pytest.fixture(scope="class")
-def shared_runner():
+def shared_worker():
     with coordinator.run_sagas():
         yield
 
 
 @pytest_asyncio.fixture(scope="class", loop_scope="class")
-async def shared_asyncio_runner():
+async def shared_asyncio_worker():
     async with aio, aio.run_sagas():
         yield
 
 
 @pytest.mark.parametrize("repetition", range(2))
-class TestRunnersThatOutliveATest:
-    def test_a_synchronous_runner_moves_to_each_cluster(self, quorate_cluster, shared_runner, repetition):
+class TestWorkersThatOutliveATest:
+    def test_a_synchronous_worker_moves_to_each_cluster(self, quorate_cluster, shared_worker, repetition):
         remind.start("a", 1, 1)
         quorate_cluster.advance(DAY)
         assert ["a1"] == calls
 
     @pytest.mark.asyncio(loop_scope="class")
-    async def test_an_unfinished_step_ends_with_its_test(self, quorate_cluster, shared_asyncio_runner, repetition, caplog):
+    async def test_an_unfinished_step_ends_with_its_test(self, quorate_cluster, shared_asyncio_worker, repetition, caplog):
         await trial.start("b")
         await quorate_cluster.advance_async(DAY)
         assert (["sending", "sent"], False) == (calls, "ERROR" in caplog.text)

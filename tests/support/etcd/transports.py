@@ -15,7 +15,7 @@ import pytest
 from hyperframe.frame import DataFrame, Frame, GoAwayFrame, HeadersFrame, PingFrame, RstStreamFrame, SettingsFrame, WindowUpdateFrame
 
 from quorate.clock import ManualClock
-from quorate.cluster.etcd.calls import Call, Page
+from quorate.cluster.etcd.calls import EtcdCall, Page
 from quorate.cluster.etcd.messages import METHODS, Message, pb
 from quorate.cluster.etcd.transport.port import EtcdPort
 from quorate.cluster.scheduler import Scheduler
@@ -39,7 +39,7 @@ class Served:
         self.port = EtcdPort(self, self.budgets, is_known_host=lambda host, transport: host.startswith("127.0.0.1"), timing=self.clock)
         self.address = ""
         self.handled_counts = defaultdict(int)
-        self.calls: list[Call] = []
+        self.calls: list[EtcdCall] = []
         self.requests: list[Message] = []
         self.cancelled_count = 0
         self.closers: list[Callable[[], None]] = []
@@ -48,7 +48,7 @@ class Served:
     def page(self, path: str, query: Mapping[str, list[str]]) -> Page | None:
         return Page(200, json.dumps(query).encode()) if path in ("/version", "/health") else None
 
-    def serve(self, call: Call, request: Message) -> None:
+    def serve(self, call: EtcdCall, request: Message) -> None:
         if call.method.name == "Put" and request.key != HELD:
             call.finish(pb.PutResponse(prev_kv={"key": request.key, "value": request.value}))
         elif call.method.name == "Range" and request.key != HELD:
@@ -64,13 +64,13 @@ class Served:
     def _count_cancellation(self) -> None:
         self.cancelled_count += 1
 
-    async def _echo(self, call: Call) -> None:
+    async def _echo(self, call: EtcdCall) -> None:
         while requests := await call.receive():
             for request in requests:
                 call.send(pb.LeaseKeepAliveResponse(ID=request.ID))
         call.finish()
 
-    async def next_call(self) -> Call:
+    async def next_call(self) -> EtcdCall:
         await until(lambda: self.calls, "a call arrives")
         self.requests.pop(0)
         return self.calls.pop(0)

@@ -3,7 +3,7 @@
 from random import Random
 
 from quorate.protocols.core import StateMachine
-from quorate.testkit.engine_simulator.world.application import KEYS, Call, RegisterMachine
+from quorate.testkit.engine_simulator.world.application import KEYS, ClientOperation, RegisterMachine
 
 
 class Lists:
@@ -22,13 +22,13 @@ class Lists:
     def machine(self) -> StateMachine:
         return RegisterMachine()
 
-    def write(self, rng: Random, process: int) -> Call:
+    def write(self, rng: Random, process: int) -> ClientOperation:
         return self._call(rng, rng.randint(1, self.ACTS_MAX), appends=True)
 
-    def read(self, rng: Random, process: int) -> Call:
+    def read(self, rng: Random, process: int) -> ClientOperation:
         return self._call(rng, rng.randint(1, self.ACTS_MAX), appends=False)
 
-    def _call(self, rng: Random, count: int, *, appends: bool) -> Call:
+    def _call(self, rng: Random, count: int, *, appends: bool) -> ClientOperation:
         acts: list[tuple[str, str, int | None]] = []
         for at in range(count):
             key = f"{rng.choice(KEYS)}{self._count // (self.APPENDS_MAX * len(KEYS))}"
@@ -38,9 +38,9 @@ class Lists:
             else:
                 acts.append(("r", key, None))
         payload = ";".join(f"r {key}" if value is None else f"a {key} {value}" for _, key, value in acts)
-        return Call("txn", None, tuple(acts), payload.encode(), writes=appends)
+        return ClientOperation("txn", None, tuple(acts), payload.encode(), writes=appends)
 
-    def result(self, call: Call, payload: bytes) -> object:
+    def result(self, call: ClientOperation, payload: bytes) -> object:
         assert isinstance(call.argument, tuple), call
         reported = []
         for (function, key, value), answer in zip(call.argument, payload.split(b";"), strict=True):

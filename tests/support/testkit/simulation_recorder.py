@@ -4,7 +4,7 @@ from collections.abc import Mapping
 
 from quorate.testkit.checkers.histories.history import History, Operation, Outcome
 from quorate.testkit.engine_simulator import workload
-from quorate.testkit.engine_simulator.world.application import Call
+from quorate.testkit.engine_simulator.world.application import ClientOperation
 
 
 class SimulationRecorder:
@@ -12,14 +12,14 @@ class SimulationRecorder:
 
     def __init__(self) -> None:
         self._events = 0
-        self._open: dict[int, tuple[int, int, Call]] = {}
+        self._open: dict[int, tuple[int, int, ClientOperation]] = {}
         self._operations: list[Operation] = []
 
-    def called(self, process: int, call: Call, now_ns: int) -> None:
+    def called(self, process: int, call: ClientOperation, now_ns: int) -> None:
         assert process not in self._open, (process, call)
         self._open[process] = (self._position(), now_ns, call)
 
-    def settled(self, process: int, call: Call, outcome: workload.Outcome, result: object, now_ns: int) -> None:
+    def settled(self, process: int, call: ClientOperation, outcome: workload.Outcome, result: object, now_ns: int) -> None:
         called, called_ns, asked = self._open.pop(process)
         assert asked is call, (asked, call)
         match outcome:
@@ -45,7 +45,7 @@ class SimulationRecorder:
     def _add(
         self,
         process: int,
-        call: Call,
+        call: ClientOperation,
         result: object,
         outcome: Outcome,
         called: int,

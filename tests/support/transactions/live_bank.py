@@ -14,10 +14,10 @@ from quorate.testkit.chaos.workloads.transactions.audit import Audit, Transfer
 from quorate.testkit.chaos.workloads.transactions.databases import DatabaseAccounts, DatabaseLedger
 from quorate.testkit.checkers.histories import history
 from quorate.transactions import Coordinator, InDoubt, Outcome
-from quorate.transactions.records import GROUP
-from quorate.transactions.resources import BranchId, BranchResult
-from quorate.transactions.sql.database import SqlDatabase
-from quorate.transactions.sql.open_transaction import OpenTransaction
+from quorate.transactions.application.sql.database import SqlDatabase
+from quorate.transactions.application.sql.open_transaction import OpenTransaction
+from quorate.transactions.model.records import GROUP
+from quorate.transactions.model.resources import BranchId, BranchResult
 from tests.support.cluster.processes import running_cluster
 from tests.support.databases import Server
 from tests.support.waiting import PATIENCE_S, TimedOut

@@ -5,7 +5,7 @@ import asyncio
 from collections.abc import Mapping
 
 from quorate.errors import BadRequest, Refused, Unavailable
-from quorate.transactions.resources import BranchId, BranchResult, ResourceManager, Work
+from quorate.transactions.model.resources import BranchId, BranchResult, ResourceManager, Work
 
 DELAY_S = 0.002
 

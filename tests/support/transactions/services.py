@@ -10,7 +10,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from quorate import Client, embedded
 from quorate.transactions import Coordinator, Outcome
-from quorate.transactions.administration import Administration
+from quorate.transactions.model.administration import Administration
 from tests.support.waiting import until
 
 

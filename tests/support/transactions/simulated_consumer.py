@@ -7,7 +7,7 @@ from quorate.cluster.client import Client
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import quiet_cluster
 from quorate.testkit.node_simulator.settings import RunSettings
-from quorate.transactions.api.coordinator_client import Coordinator
+from quorate.transactions.application.api.coordinator import Coordinator
 
 
 def simulate(work: Callable[[Coordinator, Client], Coroutine[None, None, object]]) -> object:

@@ -21,7 +21,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
 from quorate.transactions import Closed, Coordinator, NotJoined, Refused, RolledBack, TransactionMiddleware
-from quorate.transactions.header import HEADER
+from quorate.transactions.model.header import HEADER
 from tests.support.waiting import PATIENCE_S, until
 
 TIMEOUT_S = 10 * PATIENCE_S

@@ -14,7 +14,7 @@ from quorate.django.configuration import current_configuration
 from quorate.django.project import lifetime
 from quorate.django.worker import run_worker
 from quorate.errors import QuorateError
-from quorate.transactions.sagas.runner import CONCURRENCY, SHUTDOWN_TIMEOUT_S
+from quorate.transactions.application.sagas.worker import CONCURRENCY, SHUTDOWN_TIMEOUT_S
 
 SLEEP_S = 3600.0
 """The main thread has nothing to do. A signal ends its sleep."""

@@ -10,7 +10,7 @@ from collections.abc import Collection
 from typing import Literal, NamedTuple
 
 from quorate.errors import Refused
-from quorate.transactions.resources import BranchId
+from quorate.transactions.model.resources import BranchId
 
 ACCOUNT_COUNT = 8
 """The number of accounts per participant. With this many accounts, some transfers conflict, but most do not."""

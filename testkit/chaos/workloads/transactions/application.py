@@ -23,10 +23,10 @@ from quorate.errors import BadRequest, QuorateError
 from quorate.testkit.chaos.workloads.transactions.accounts import Accounts, BankConfig
 from quorate.testkit.chaos.workloads.transactions.groups import GroupAccounts, GroupLists, place_prefix
 from quorate.testkit.chaos.workloads.transactions.ownership import declared_name, marked_id
-from quorate.transactions.api.coordinator_client import Coordinator
+from quorate.transactions.application.api.coordinator import Coordinator
 
 if TYPE_CHECKING:
-    from quorate.transactions.api.declared_database import Database
+    from quorate.transactions.application.api.database import Database
 
 RETRY_DELAY_S = 0.2
 """The delay before retrying the connection to the coordinator."""

@@ -16,7 +16,7 @@ from quorate.testkit.chaos.workloads.transactions.accounts import ACCOUNT_COUNT,
 from quorate.testkit.chaos.workloads.transactions.ownership import belongs_to, unfinished_of
 from quorate.testkit.checkers.histories.history import Outcome
 from quorate.testkit.checkers.histories.recorder import RecordedProcess
-from quorate.transactions.administration import Administration
+from quorate.transactions.model.administration import Administration
 
 POLL_S = 0.2
 SHOWN_MAX = 5

@@ -12,11 +12,11 @@ from sqlalchemy.ext.asyncio import AsyncSession
 
 from quorate.errors import QuorateError, Refused
 from quorate.testkit.chaos.workloads.transactions.accounts import OPENING_BALANCE, Accounts, Ledger, Overdrawn, account_names
-from quorate.transactions.actions.actions import TccAction
-from quorate.transactions.api.declared_database import Database
-from quorate.transactions.resources import BranchId
-from quorate.transactions.sql.database import SqlDatabase
-from quorate.transactions.sql.dialect import Failure
+from quorate.transactions.application.actions.actions import TccAction
+from quorate.transactions.application.api.database import Database
+from quorate.transactions.application.sql.database import SqlDatabase
+from quorate.transactions.application.sql.dialect import Failure
+from quorate.transactions.model.resources import BranchId
 
 DELETE_BATCH_MAX = 1_000
 """The maximum number of receipts that one statement deletes."""

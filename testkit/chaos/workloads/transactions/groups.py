@@ -8,8 +8,8 @@ from quorate.cluster.kv_api import commands, decoding
 from quorate.cluster.kv_api.results import KeyLocked
 from quorate.testkit.chaos.workloads.leftovers import run_prefix
 from quorate.testkit.chaos.workloads.transactions.accounts import OPENING_BALANCE, Accounts, Ledger, Overdrawn, account_names
-from quorate.transactions.client.keys import GroupKeys, Keys
-from quorate.transactions.resources import BranchId
+from quorate.transactions.application.core.keys import GroupKeys, Keys
+from quorate.transactions.model.resources import BranchId
 
 WRITE_S = 2.0
 """The timeout of a non-transactional write to an account."""

@@ -7,9 +7,9 @@ coordinator has no record of its transaction.
 from secrets import token_hex
 
 from quorate.errors import Unavailable
-from quorate.transactions.administration import Administration
-from quorate.transactions.log import CALL_TIMEOUT_S
-from quorate.transactions.records import RESOLUTIONS, BranchState, State, TransactionRecord
+from quorate.transactions.model.administration import Administration
+from quorate.transactions.model.log import CALL_TIMEOUT_S
+from quorate.transactions.model.records import RESOLUTIONS, BranchState, State, TransactionRecord
 
 TIME_DIGIT_COUNT = 12
 """The number of digits that precede the random part of a gid."""

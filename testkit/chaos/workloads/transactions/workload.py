@@ -32,9 +32,9 @@ from quorate.testkit.chaos.workloads.workload import ClientTasks, Clock
 from quorate.testkit.checkers.histories.history import Outcome
 from quorate.testkit.checkers.histories.recorder import RecordedProcess, Recorder
 from quorate.testkit.checkers.verdict import Finding, Validity, Verdict
-from quorate.transactions import errors
-from quorate.transactions.administration import Administration
-from quorate.transactions.records import GROUP
+from quorate.transactions.model import errors
+from quorate.transactions.model.administration import Administration
+from quorate.transactions.model.records import GROUP
 
 if TYPE_CHECKING:
     from quorate.testkit.databases.servers import Server

@@ -4,7 +4,7 @@ import asyncio
 from pathlib import Path
 
 from quorate.cluster.etcd.api import EtcdApi
-from quorate.cluster.etcd.calls import Call, Peer
+from quorate.cluster.etcd.calls import EtcdCall, Peer
 from quorate.cluster.etcd.messages import HEALTH_METHODS, METHODS, pb
 from quorate.cluster.etcd.transport.encoding import protobuf_slices
 from quorate.cluster.kv_api import commands
@@ -28,7 +28,7 @@ class RecordedPeer(Peer):
         self.unsent = Account(budgets.unsent, self, print)
 
 
-class RecordedCall(Call):
+class RecordedCall(EtcdCall):
     """A call whose client has room for `room_count` more responses."""
 
     def __init__(self, method: str, headers=None, budgets=None) -> None:

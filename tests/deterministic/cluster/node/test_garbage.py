@@ -15,11 +15,11 @@ from quorate.cluster.node.process import garbage
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import quiet_cluster
 from quorate.testkit.node_simulator.settings import RunSettings
-from quorate.transactions.api.coordinator_client import Coordinator
-from quorate.transactions.coordinator.callbacks import ServiceFinisher
-from quorate.transactions.coordinator.driver import PhaseTwoDriver
-from quorate.transactions.coordinator.machine import CoordinatorMachine
-from quorate.transactions.records import GROUP
+from quorate.transactions.application.api.coordinator import Coordinator
+from quorate.transactions.model.records import GROUP
+from quorate.transactions.node.callbacks import ServiceFinisher
+from quorate.transactions.node.coordinator.driver import PhaseTwoDriver
+from quorate.transactions.node.coordinator.machine import CoordinatorMachine
 from tests.support.cycles import no_reference_cycles
 
 CHUNK_COUNT = 3 * garbage.YOUNG_CONTAINERS_MAX

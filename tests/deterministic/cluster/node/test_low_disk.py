@@ -9,11 +9,11 @@ from quorate.cluster.kv_api import codes, commands
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
 from quorate.testkit.node_simulator.settings import CONSENSUS, RunSettings
-from quorate.transactions.commands import Command
-from quorate.transactions.coordinator.machine import CoordinatorMachine
-from quorate.transactions.encoding import stamped
-from quorate.transactions.topics.broker.machine import TopicsMachine
-from quorate.transactions.topics.operations import Operation
+from quorate.transactions.model.commands import Command
+from quorate.transactions.model.encoding import stamped
+from quorate.transactions.model.topics.operations import Operation
+from quorate.transactions.node.broker.machine import TopicsMachine
+from quorate.transactions.node.coordinator.machine import CoordinatorMachine
 from tests.deterministic.cluster.node.steps import do
 from tests.support.seeds import first_in_gate
 

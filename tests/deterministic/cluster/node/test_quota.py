@@ -21,10 +21,10 @@ from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster
 from quorate.testkit.node_simulator.settings import CONSENSUS, RunSettings
 from quorate.transactions import detached
-from quorate.transactions.api.coordinator_client import Coordinator
-from quorate.transactions.encoding import stamped
-from quorate.transactions.errors import RolledBack
-from quorate.transactions.topics.operations import Join, Operation
+from quorate.transactions.application.api.coordinator import Coordinator
+from quorate.transactions.model.encoding import stamped
+from quorate.transactions.model.errors import RolledBack
+from quorate.transactions.model.topics.operations import Join, Operation
 from tests.deterministic.cluster.node.steps import do, is_quiet, postpone_freeing, restart
 from tests.deterministic.transactions.sagas.service import Service, in_turn
 from tests.support.waiting import until

@@ -11,10 +11,10 @@ from quorate.cluster.kv_api import commands
 from quorate.cluster.node.capacity.memory_limits import MemoryLimit, memory_limits
 from quorate.cluster.node.capacity.quota import MIB, QuotaLimit, fair_share, own_limit, with_bounded_log
 from quorate.protocols.core import Entry
-from quorate.transactions.commands import Command
-from quorate.transactions.coordinator.machine import CoordinatorMachine
-from quorate.transactions.encoding import ResultTag, stamped
-from quorate.transactions.records import BranchState, Mode
+from quorate.transactions.model.commands import Command
+from quorate.transactions.model.encoding import ResultTag, stamped
+from quorate.transactions.model.records import BranchState, Mode
+from quorate.transactions.node.coordinator.machine import CoordinatorMachine
 
 V2 = "30 24 0:26 / /sys/fs/cgroup rw,nosuid shared:4 - cgroup2 cgroup2 rw\n"
 V1 = "40 36 0:36 {} /sys/fs/cgroup/memory ro - cgroup cgroup rw,memory\n41 36 0:37 {} /sys/fs/cgroup/cpu ro - cgroup cgroup rw,cpu\n"

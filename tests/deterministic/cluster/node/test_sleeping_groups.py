@@ -11,7 +11,7 @@ from quorate.testkit.engine_simulator.swarm import Slowness
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
 from quorate.testkit.node_simulator.cluster import quiet_cluster
 from quorate.testkit.node_simulator.settings import CONSENSUS, RunSettings
-from quorate.transactions.topics.broker.machine import TopicsMachine
+from quorate.transactions.node.broker.machine import TopicsMachine
 from tests.support.seeds import first_in_gate
 
 every_engine = pytest.mark.parametrize("engine", first_in_gate(CONSENSUS))

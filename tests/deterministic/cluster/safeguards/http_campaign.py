@@ -16,7 +16,7 @@ from quorate.cluster.config.settings import HttpConfig
 from quorate.cluster.http import server as http
 from quorate.cluster.security.access.changes import Change
 from quorate.testkit.node_simulator.connection import SimulatedSocket, StreamEnd
-from quorate.transactions.coordinator.http_api import HttpApi
+from quorate.transactions.node.http_api import HttpApi
 from tests.deterministic.cluster.safeguards.administrator import CERTIFIED, NAME, ROLES, USERS
 from tests.deterministic.cluster.safeguards.rights_model import OPERATE, of_range
 from tests.deterministic.cluster.safeguards.users_campaign import ANSWER_S, Caller, UsersCampaign

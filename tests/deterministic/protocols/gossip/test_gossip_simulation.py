@@ -7,7 +7,7 @@ import pytest
 
 from quorate.protocols.gossip import Claim, GossipNode, GossipOptions, PeerDied, PeerJoined
 from quorate.testkit.engine_simulator.faults import shapes
-from quorate.testkit.engine_simulator.faults.shapes import Step
+from quorate.testkit.engine_simulator.faults.shapes import LinkChange
 from quorate.testkit.engine_simulator.gossip import LAN, GossipWorld, MakeNode
 from quorate.testkit.engine_simulator.world.policy import Rule
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND
@@ -135,7 +135,7 @@ CHANGING = {
 }
 
 
-def partitioned(make: MakeNode, steps: list[Step]) -> GossipWorld:
+def partitioned(make: MakeNode, steps: list[LinkChange]) -> GossipWorld:
     """Every node writes during and after the time in which links are cut."""
     world = settled(TEN, make=make)
     for step in steps:
@@ -151,7 +151,7 @@ def partitioned(make: MakeNode, steps: list[Step]) -> GossipWorld:
 @pytest.mark.full(keep=1)
 @pytest.mark.parametrize("shape", [*SHAPES, *CHANGING])
 def test_all_nodes_converge_after_any_partition(shape: str) -> None:
-    world = partitioned(GossipNode, CHANGING.get(shape) or [Step(0, True, tuple(SHAPES[shape]))])
+    world = partitioned(GossipNode, CHANGING.get(shape) or [LinkChange(0, True, tuple(SHAPES[shape]))])
 
     assert level_after(world, 20_000)
     store = world["n03"].store
@@ -160,7 +160,7 @@ def test_all_nodes_converge_after_any_partition(shape: str) -> None:
 
 
 def test_without_anti_entropy_the_halves_never_rejoin() -> None:
-    world = partitioned(SyncsOnlyToJoin, [Step(0, True, tuple(SHAPES["halves"]))])
+    world = partitioned(SyncsOnlyToJoin, [LinkChange(0, True, tuple(SHAPES["halves"]))])
 
     assert not level_after(world, 100_000)
 

@@ -24,7 +24,7 @@ from quorate.testkit.checkers.histories.recorded_client import (
 from quorate.testkit.checkers.verdict import Validity, Verdict
 from quorate.testkit.engine_simulator import Campaign
 from quorate.testkit.engine_simulator.engines.raft_view import RAFT
-from quorate.testkit.engine_simulator.world.application import Call
+from quorate.testkit.engine_simulator.world.application import ClientOperation
 from tests.support.cluster.commands import decode
 from tests.support.testkit.simulation_recorder import SimulationRecorder
 
@@ -61,19 +61,21 @@ class KeyValues:
     def machine(self) -> StateMachine:
         return self._machine()
 
-    def write(self, rng: Random, process: int) -> Call:
+    def write(self, rng: Random, process: int) -> ClientOperation:
         key = rng.choice(KEYS)
         name, expected = key.encode(), self._values[key]
         self._count += 1
         value = self._values[key] = b"%d" % self._count
         match rng.randrange(6):
             case 0:
-                return Call("delete", key, None, commands.encode(commands.delete(name)))
+                return ClientOperation("delete", key, None, commands.encode(commands.delete(name)))
             case 1:
-                return Call("cas", key, (expected, value), commands.encode(commands.compare_and_swap(name, expected, value)))
+                return ClientOperation("cas", key, (expected, value), commands.encode(commands.compare_and_swap(name, expected, value)))
             case 2:
                 revision = rng.randrange(self._count)
-                return Call("cas_revision", key, (revision, value), commands.encode(commands.compare_and_swap(name, revision, value)))
+                return ClientOperation(
+                    "cas_revision", key, (revision, value), commands.encode(commands.compare_and_swap(name, revision, value))
+                )
             case 3:
                 comparisons = [commands.compare(name, commands.Target.VERSION, commands.Relation.GREATER, 0)]
                 then = [commands.put(rng.choice(KEYS).encode(), value), commands.get(name)]
@@ -83,17 +85,17 @@ class KeyValues:
                     tuple(map(encode_operation, then)),
                     tuple(map(encode_operation, otherwise)),
                 )
-                return Call("txn", None, argument, commands.encode(commands.transaction(comparisons, then, otherwise)))
+                return ClientOperation("txn", None, argument, commands.encode(commands.transaction(comparisons, then, otherwise)))
             case _:
-                return Call("put", key, value, commands.encode(commands.put(name, value)))
+                return ClientOperation("put", key, value, commands.encode(commands.put(name, value)))
 
-    def read(self, rng: Random, process: int) -> Call:
+    def read(self, rng: Random, process: int) -> ClientOperation:
         if rng.random() < 0.2:
-            return Call("range", None, (b"a", b"c", 0), commands.encode(commands.range(b"a", b"c")), writes=False)
+            return ClientOperation("range", None, (b"a", b"c", 0), commands.encode(commands.range(b"a", b"c")), writes=False)
         key = rng.choice(KEYS)
-        return Call("get", key, None, commands.encode(commands.get(key.encode())), writes=False)
+        return ClientOperation("get", key, None, commands.encode(commands.get(key.encode())), writes=False)
 
-    def result(self, call: Call, payload: bytes) -> object:
+    def result(self, call: ClientOperation, payload: bytes) -> object:
         return DECODERS[call.function](payload)
 
 

@@ -9,7 +9,7 @@ from quorate.protocols.raft.messages import Commit
 from quorate.protocols.textbook.paxos import Ballot, Prepare
 from quorate.testkit.comparison.engines import UnknownEngine, check, defaults, paxos_bytes, simulated_engine, wire_bytes
 from quorate.testkit.comparison.results import LAGS, LIVE, SECTIONS, Results
-from quorate.testkit.comparison.simulated import MANUAL_FAILOVER, Effort, Step, run, simulate, steps
+from quorate.testkit.comparison.simulated import MANUAL_FAILOVER, Effort, Trial, run, simulate, steps
 
 SMALL = Effort(2, (0, 50), shape_seeds_max=1, heavy_seeds_max=1)
 
@@ -59,7 +59,7 @@ def test_results_do_not_depend_on_the_worker_or_the_order_of_steps() -> None:
     chosen = [step for step in steps(("raft", "zab"), SMALL) if step.name in ("election", "lag", "basic")]
     shown: list[str] = []
 
-    def found(work: list[Step], workers: int) -> Results:
+    def found(work: list[Trial], workers: int) -> Results:
         results = Results(("raft", "zab"))
         simulate(work, results, lambda done, words: shown.append(words), workers)
         return results
@@ -73,7 +73,7 @@ def test_results_do_not_depend_on_the_worker_or_the_order_of_steps() -> None:
 
 
 def test_an_engine_without_elections_is_shown_as_manual() -> None:
-    cells, missing = run(Step("logship", "election", SMALL, 1.0, "closed 3"))
+    cells, missing = run(Trial("logship", "election", SMALL, 1.0, "closed 3"))
 
     assert ({f"election.closed.3.{what}" for what in ("ms", "served", "messages", "attempts")}, {MANUAL_FAILOVER}) == (
         set(cells),
@@ -84,7 +84,7 @@ def test_an_engine_without_elections_is_shown_as_manual() -> None:
 
 def test_a_measurement_that_times_out_is_reported_as_missing_with_the_reason() -> None:
     """Fifty writes are left in the log: there is nothing to stream a snapshot for."""
-    cells, missing = run(Step("raft", "catch-up", Effort(1, (), catch_up_lag=50), 1.0, "snapshot"))
+    cells, missing = run(Trial("raft", "catch-up", Effort(1, (), catch_up_lag=50), 1.0, "snapshot"))
 
     assert {} == cells
     assert ["raft, seed 0: expected the follower to catch up from a snapshot, but it used the log"] == missing
@@ -93,7 +93,7 @@ def test_a_measurement_that_times_out_is_reported_as_missing_with_the_reason() -
 def test_one_reason_for_many_steps_is_reported_once() -> None:
     """Two steps of which each fails in the same way; the seed is part of the reason."""
     effort = Effort(1, (), catch_up_lag=50)
-    work = [Step("raft", "catch-up", effort, weight, "snapshot") for weight in (1.0, 2.0)]
+    work = [Trial("raft", "catch-up", effort, weight, "snapshot") for weight in (1.0, 2.0)]
     results = Results(("raft",))
     simulate(work, results, lambda done, words: None, 1)
 

@@ -2,7 +2,7 @@
 
 from random import Random
 
-from quorate.testkit.engine_simulator.faults.shapes import Step, bridge, flapping, halves, isolate, minority, one_way, ring, swizzle
+from quorate.testkit.engine_simulator.faults.shapes import LinkChange, bridge, flapping, halves, isolate, minority, one_way, ring, swizzle
 
 FRAMES = 20_000
 NAMES = ["n1", "n2", "n3", "n4", "n5"]
@@ -45,7 +45,12 @@ def test_a_minority_is_the_largest_part_without_a_quorum() -> None:
 def test_flapping_links_go_down_and_up_in_turn() -> None:
     pair = ("n1", "n2")
 
-    assert [Step(0, True, (pair,)), Step(5, False, (pair,)), Step(10, True, (pair,)), Step(15, False, (pair,))] == flapping([pair], 5, 2)
+    assert [
+        LinkChange(0, True, (pair,)),
+        LinkChange(5, False, (pair,)),
+        LinkChange(10, True, (pair,)),
+        LinkChange(15, False, (pair,)),
+    ] == flapping([pair], 5, 2)
 
 
 def test_a_swizzle_stops_all_links_and_heals_them_in_another_order() -> None:

@@ -13,7 +13,7 @@ from quorate.testkit.playground.messages import WORDING, key_of
 from quorate.testkit.playground.narration import EVENTS
 from quorate.testkit.playground.protocols import PROTOCOLS
 from quorate.testkit.playground.replay import replay
-from quorate.testkit.playground.script import Step, fresh
+from quorate.testkit.playground.script import ScriptStep, fresh
 from tests.support.paths import ROOT
 
 
@@ -77,6 +77,6 @@ STORIES = {
 def test_the_story_of_a_step_says_what_it_did(run):
     engine, _, commands = run.partition(": ")
     script = fresh([engine])
-    script.steps += [Step([command]) for command in commands.split("; ")]
+    script.steps += [ScriptStep([command]) for command in commands.split("; ")]
 
     assert STORIES[run] == replay(script).frames[-1][0].story

@@ -8,7 +8,7 @@ from quorate.testkit.engine_simulator.scenario import Scenario, ScenarioError, v
 from quorate.testkit.playground import lessons
 from quorate.testkit.playground.protocols import LOG, PROTOCOLS
 from quorate.testkit.playground.replay import replay
-from quorate.testkit.playground.script import STEPS_MAX, Script, Step, for_variants, fresh, parse, scenario_file
+from quorate.testkit.playground.script import STEPS_MAX, Script, ScriptStep, for_variants, fresh, parse, scenario_file
 from tests.support.paths import ROOT
 from tests.support.seeds import campaign_seeds, first_in_gate
 
@@ -32,7 +32,7 @@ ACTIONS = (
 
 def script_of(names, commands):
     script = fresh(names)
-    script.steps += [Step([command]) for command in commands.split("; ")]
+    script.steps += [ScriptStep([command]) for command in commands.split("; ")]
     return script
 
 
@@ -45,7 +45,7 @@ def played_at_random(engine, seed, count=60):
         a, b = rng.sample(done.frames[-1][0].nodes, 2)
         action = rng.choice(ACTIONS)
         if action.split()[0] not in (("kill", "campaign") if a.role == "down" else ("restart",)):
-            script = Script(script.variants, [*script.steps, Step([action.format(a=a.name, b=b.name, value=f"v{number}")])])
+            script = Script(script.variants, [*script.steps, ScriptStep([action.format(a=a.name, b=b.name, value=f"v{number}")])])
             done.continue_with(script)
     return done
 
@@ -123,27 +123,27 @@ def test_the_same_actions_run_on_another_engine(engine):
 def test_other_variants_keep_each_engines_own_actions_but_no_caption_or_expectation():
     lesson = parse("engines raft zab\ncluster 5\n----\n\n# Two votes.\non raft campaign n1\non zab step\nexpect term 0\n----\n", "")
 
-    assert [Step(["cluster 5"]), Step(["on raft:VotesTwice campaign n1", "on zab step"])] == for_variants(
+    assert [ScriptStep(["cluster 5"]), ScriptStep(["on raft:VotesTwice campaign n1", "on zab step"])] == for_variants(
         lesson, ["raft:VotesTwice", "zab"]
     ).steps
-    assert [Step(["cluster 5 heartbeat_ticks=15"])] == for_variants(lesson, ["logship"]).steps
+    assert [ScriptStep(["cluster 5 heartbeat_ticks=15"])] == for_variants(lesson, ["logship"]).steps
 
 
 MISTAKES = {
-    "unknown engine 'etcd'; the engines are raft": Script(["etcd"], [Step(["cluster 3"])]),
-    "raft has no ablation 'TearsBatches'": Script(["raft:TearsBatches"], [Step(["cluster 3"])]),
-    "choose one engine, or two that differ": Script(["raft", "raft"], [Step(["cluster 3"])]),
-    "raft and paxos solve different problems": Script(["raft", "paxos"], [Step(["cluster 3"])]),
-    "got 'raft zab kraft'": Script(["raft", "zab", "kraft"], [Step(["cluster 3"])]),
+    "unknown engine 'etcd'; the engines are raft": Script(["etcd"], [ScriptStep(["cluster 3"])]),
+    "raft has no ablation 'TearsBatches'": Script(["raft:TearsBatches"], [ScriptStep(["cluster 3"])]),
+    "choose one engine, or two that differ": Script(["raft", "raft"], [ScriptStep(["cluster 3"])]),
+    "raft and paxos solve different problems": Script(["raft", "paxos"], [ScriptStep(["cluster 3"])]),
+    "got 'raft zab kraft'": Script(["raft", "zab", "kraft"], [ScriptStep(["cluster 3"])]),
     "from 1 to 2,000 steps, got 0": Script(["raft"], []),
-    "from 1 to 2,000 steps, got 2,001": Script(["raft"], [Step(["cluster 3"])] * (STEPS_MAX + 1)),
-    "at most 6,000 commands": Script(["raft"], [Step(["cluster 3"] * 6_001)]),
-    "must begin with a `cluster` command for zab": Script(["raft", "zab"], [Step(["on raft cluster 3"])]),
-    "Basic Paxos needs at least 3 nodes": Script(["paxos"], [Step(["cluster 2"])]),
-    "a command must not be empty": Script(["raft"], [Step(["cluster 3", " "])]),
+    "from 1 to 2,000 steps, got 2,001": Script(["raft"], [ScriptStep(["cluster 3"])] * (STEPS_MAX + 1)),
+    "at most 6,000 commands": Script(["raft"], [ScriptStep(["cluster 3"] * 6_001)]),
+    "must begin with a `cluster` command for zab": Script(["raft", "zab"], [ScriptStep(["on raft cluster 3"])]),
+    "Basic Paxos needs at least 3 nodes": Script(["paxos"], [ScriptStep(["cluster 2"])]),
+    "a command must not be empty": Script(["raft"], [ScriptStep(["cluster 3", " "])]),
     "a command must be one line of at most 300": script_of(["raft"], "propose n1 " + "x" * 300),
     "printable characters, got 'propose n1 \\\\x1b": script_of(["raft"], "propose n1 \x1b[2J"),
-    "a caption must be one line": Script(["raft"], [Step(["cluster 3"], "two\nlines")]),
+    "a caption must be one line": Script(["raft"], [ScriptStep(["cluster 3"], "two\nlines")]),
     "step 2: n1 is down": script_of(["raft"], "kill n1; kill n1"),
     "more than 2,000 messages would be in flight": script_of(["zab"], "; ".join(["duplicate"] * 30)),
 }

@@ -23,8 +23,8 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, MappedAsDataclass, mapped_co
 from werkzeug.datastructures import CombinedMultiDict, ImmutableMultiDict, MultiDict
 
 from quorate.errors import BadRequest
-from quorate.transactions.actions.values import TYPED, pack_arguments, pack_value, unpack_value
-from quorate.transactions.sagas.values import encode
+from quorate.transactions.application.actions.values import TYPED, pack_arguments, pack_value, unpack_value
+from quorate.transactions.application.sagas.values import encode
 
 Colour = Enum("Colour", {"RED": object()})
 Level = IntEnum("Level", ["LOW", "HIGH"])

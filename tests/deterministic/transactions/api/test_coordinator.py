@@ -7,9 +7,9 @@ from random import Random
 import pytest
 
 from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
-from quorate.transactions.api.coordinator_client import Coordinator
-from quorate.transactions.client.participants import Participants
-from quorate.transactions.errors import Outcome
+from quorate.transactions.application.api.coordinator import Coordinator
+from quorate.transactions.application.core.participants import Participants
+from quorate.transactions.model.errors import Outcome
 from tests.deterministic.transactions.simulated_bank import run_bank
 from tests.support.seeds import campaign_seeds, first_in_gate
 from tests.support.transactions.memory_database import MemoryDatabase, MemoryWork, Server

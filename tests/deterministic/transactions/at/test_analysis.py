@@ -3,9 +3,9 @@
 import pytest
 
 from quorate.errors import BadRequest
-from quorate.transactions.at.sql import marker
-from quorate.transactions.at.syntax.analysis import analyze
-from quorate.transactions.at.syntax.statement import Kind, OnConflict
+from quorate.transactions.application.at.sql import marker
+from quorate.transactions.application.at.syntax.analysis import analyze
+from quorate.transactions.application.at.syntax.statement import Kind, OnConflict
 
 
 def test_is_distinct_from_is_not_parsed_as_a_from_clause() -> None:

@@ -3,11 +3,11 @@
 from msgpack import packb
 
 from quorate.protocols.core import Entry, Kind
-from quorate.transactions.commands import Command
-from quorate.transactions.coordinator.driver import BranchOrder, ConnectedWorker, DriverWork, PhaseTwoDriver
-from quorate.transactions.coordinator.machine import CoordinatorMachine
-from quorate.transactions.encoding import stamped
-from quorate.transactions.records import Mode
+from quorate.transactions.model.commands import Command
+from quorate.transactions.model.encoding import stamped
+from quorate.transactions.model.records import Mode
+from quorate.transactions.node.coordinator.driver import BranchOrder, ConnectedWorker, DriverWork, PhaseTwoDriver
+from quorate.transactions.node.coordinator.machine import CoordinatorMachine
 
 NOW_MS = 1_700_000_000_000
 GID = f"{NOW_MS:012x}{1:020x}"

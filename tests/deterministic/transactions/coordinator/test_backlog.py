@@ -12,13 +12,13 @@ from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.cluster.wire.paced import CLIENT_ELEMENTS_MAX
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
-from quorate.transactions.api.coordinator_client import Coordinator
-from quorate.transactions.client.worker import ORDERS_MAX, Worker
-from quorate.transactions.coordinator import groups
-from quorate.transactions.log import REPORT_DELAY_S, CoordinatorLog
-from quorate.transactions.records import GROUP, Branch, Mode, began_ms, pack
-from quorate.transactions.resources import BranchId, name_of_group
-from quorate.transactions.topics.client.topics import Topics
+from quorate.transactions.application.api.coordinator import Coordinator
+from quorate.transactions.application.core.worker import ORDERS_MAX, Worker
+from quorate.transactions.application.topics.topics import Topics
+from quorate.transactions.model.log import REPORT_DELAY_S, CoordinatorLog
+from quorate.transactions.model.records import GROUP, Branch, Mode, began_ms, pack
+from quorate.transactions.model.resources import BranchId, name_of_group
+from quorate.transactions.node import groups
 
 KEYS = name_of_group(DEFAULT_GROUP)
 BRANCH = Branch(KEYS, Mode.XA, KEYS, details=pack({"group": DEFAULT_GROUP}))

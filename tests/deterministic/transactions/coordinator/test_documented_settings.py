@@ -2,7 +2,7 @@
 
 import tomllib
 
-from quorate.transactions.coordinator.settings import TransactionsSettings
+from quorate.transactions.node.settings import TransactionsSettings
 from tests.support.documentation.pages import blocks, page
 
 PAGE = "docs/reference/transactions-http-api.md"

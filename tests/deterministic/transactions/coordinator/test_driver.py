@@ -3,8 +3,9 @@
 import pytest
 
 from quorate.steps import run_at_once
-from quorate.transactions.commands import Command
-from quorate.transactions.coordinator.driver import (
+from quorate.transactions.model.commands import Command
+from quorate.transactions.model.records import BranchState, Mode
+from quorate.transactions.node.coordinator.driver import (
     BACKOFF_MS,
     EXPIRED_MAX,
     GRACE_MS,
@@ -15,7 +16,6 @@ from quorate.transactions.coordinator.driver import (
     SCANNED_MAX,
     PhaseTwoDriver,
 )
-from quorate.transactions.records import BranchState, Mode
 from tests.deterministic.transactions.coordinator.driven_coordinator import GID, NOW_MS, World, branch
 
 RETRY_MS = BACKOFF_MS.first

@@ -8,8 +8,8 @@ from quorate.testkit.checkers.verdict import Validity
 from quorate.testkit.engine_simulator.world.schedule import MICROSECOND, SECOND
 from quorate.testkit.node_simulator.cluster import quiet_cluster
 from quorate.testkit.node_simulator.settings import RunSettings
-from quorate.transactions.api.coordinator_client import Coordinator
-from quorate.transactions.records import State
+from quorate.transactions.application.api.coordinator import Coordinator
+from quorate.transactions.model.records import State
 from tests.deterministic.transactions.simulated_groups import GROUPS, World, run_transactions
 from tests.support.seeds import campaign_seeds
 

@@ -9,11 +9,11 @@ from quorate.cluster.kv_api import commands
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import quiet_cluster
-from quorate.transactions.coordinator import groups
-from quorate.transactions.errors import Outcome
-from quorate.transactions.log import CoordinatorLog
-from quorate.transactions.records import Branch, Mode, began_ms, pack
-from quorate.transactions.resources import BranchId, name_of_group
+from quorate.transactions.model.errors import Outcome
+from quorate.transactions.model.log import CoordinatorLog
+from quorate.transactions.model.records import Branch, Mode, began_ms, pack
+from quorate.transactions.model.resources import BranchId, name_of_group
+from quorate.transactions.node import groups
 
 KEYS = name_of_group(DEFAULT_GROUP)
 BRANCH = Branch(KEYS, Mode.XA, KEYS, details=pack({"group": DEFAULT_GROUP}))

@@ -9,14 +9,14 @@ import pytest
 from msgpack import packb, unpackb
 
 from quorate.protocols.core import Entry, Kind
-from quorate.transactions.commands import Command, LockConflict, Query
-from quorate.transactions.coordinator.decisions import BRANCHES_MAX
-from quorate.transactions.coordinator.log_clock import TICK_INTERVAL_MS
-from quorate.transactions.coordinator.machine import CoordinatorMachine
-from quorate.transactions.coordinator.outcomes import RETAINED_MAX, RETENTION_MS
-from quorate.transactions.encoding import ResultTag, stamped
-from quorate.transactions.records import KEYS_MAX, BranchState, Mode, State
-from quorate.transactions.sagas.records import STRICT_VERSION
+from quorate.transactions.model.commands import Command, LockConflict, Query
+from quorate.transactions.model.encoding import ResultTag, stamped
+from quorate.transactions.model.records import KEYS_MAX, BranchState, Mode, State
+from quorate.transactions.model.sagas.records import STRICT_VERSION
+from quorate.transactions.node.coordinator.decisions import BRANCHES_MAX
+from quorate.transactions.node.coordinator.log_clock import TICK_INTERVAL_MS
+from quorate.transactions.node.coordinator.machine import CoordinatorMachine
+from quorate.transactions.node.coordinator.outcomes import RETAINED_MAX, RETENTION_MS
 
 NOW_MS = 1_700_000_000_000
 SEEDS = range(300)
@@ -195,7 +195,7 @@ def test_removing_any_rule_causes_a_violation(rule: str, monkeypatch: pytest.Mon
 
 @pytest.mark.parametrize(("version", "crowded_hours"), [(STRICT_VERSION, 24), (STRICT_VERSION - 1, 1)])
 def test_an_idempotency_key_is_kept_for_a_day_however_many_there_are(version: int, crowded_hours: int, monkeypatch) -> None:
-    monkeypatch.setattr("quorate.transactions.coordinator.idempotency.RETAINED_COUNT", 1)
+    monkeypatch.setattr("quorate.transactions.node.coordinator.idempotency.RETAINED_COUNT", 1)
     log = Log()
     log.machine.version = version
     for number in range(2):

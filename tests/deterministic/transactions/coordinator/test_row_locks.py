@@ -1,8 +1,8 @@
 """The table of which transaction has locked which rows."""
 
 from quorate.steps import run_at_once
-from quorate.transactions.coordinator.row_locks import RowLocks
-from quorate.transactions.records import row_scope
+from quorate.transactions.model.records import row_scope
+from quorate.transactions.node.coordinator.row_locks import RowLocks
 
 
 def test_a_row_written_by_several_branches_is_unlocked_with_the_last_branch() -> None:

@@ -1,10 +1,10 @@
 """Runs of durable sagas in the metrics of ordinary transactions."""
 
 from quorate.steps import finished
-from quorate.transactions.coordinator.machine import CoordinatorMachine
-from quorate.transactions.coordinator.unfinished import samples
-from quorate.transactions.sagas.commands import InterveneInRun, Intervention, StartRun
-from quorate.transactions.sagas.records import RunState, Step, StepKind, StepState
+from quorate.transactions.model.sagas.commands import InterveneInRun, Intervention, StartRun
+from quorate.transactions.model.sagas.records import RunState, Step, StepKind, StepState
+from quorate.transactions.node.coordinator.machine import CoordinatorMachine
+from quorate.transactions.node.coordinator.unfinished import samples
 
 HOUR_MS = 3_600_000
 

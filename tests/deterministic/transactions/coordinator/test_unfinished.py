@@ -7,12 +7,12 @@ from msgpack import packb, unpackb
 from quorate.steps import run_at_once
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import quiet_cluster
-from quorate.transactions.administration import Administration
-from quorate.transactions.api.coordinator_client import Coordinator
-from quorate.transactions.commands import Command
-from quorate.transactions.coordinator.unfinished import EXAMINED_BRANCHES_MAX, EXAMINED_MAX, SHOWN_BRANCHES_MAX, build_report, samples
-from quorate.transactions.records import Branch, BranchState, Mode, State
-from quorate.transactions.status_report import StatusReport
+from quorate.transactions.application.api.coordinator import Coordinator
+from quorate.transactions.model.administration import Administration
+from quorate.transactions.model.commands import Command
+from quorate.transactions.model.records import Branch, BranchState, Mode, State
+from quorate.transactions.model.status_report import StatusReport
+from quorate.transactions.node.coordinator.unfinished import EXAMINED_BRANCHES_MAX, EXAMINED_MAX, SHOWN_BRANCHES_MAX, build_report, samples
 from tests.deterministic.transactions.coordinator.driven_coordinator import GID, NOW_MS, World, branch
 from tests.support.transactions.memory_database import MemoryDatabase, Server
 

@@ -2,8 +2,8 @@
 
 import asyncio
 
-from quorate.transactions.outbox.message import OutboxMessage
-from quorate.transactions.outbox.publisher import Broker
+from quorate.transactions.application.outbox.message import OutboxMessage
+from quorate.transactions.application.outbox.publisher import Broker
 
 
 class MemoryBroker(Broker[object]):

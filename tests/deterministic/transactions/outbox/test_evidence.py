@@ -1,6 +1,6 @@
 """Tests which orders of successes and failures make the relay blame a message for an unclassified error."""
 
-from quorate.transactions.outbox.evidence import SUSPECT_COUNT_MAX, Batch, Cause, FailureClassifier
+from quorate.transactions.application.outbox.evidence import SUSPECT_COUNT_MAX, Batch, Cause, FailureClassifier
 
 
 def fail(evidence: FailureClassifier, *ids: str) -> list[Cause]:

@@ -6,7 +6,7 @@ import pytest
 
 from quorate.errors import BadRequest
 from quorate.transactions import Kafka
-from quorate.transactions.outbox.kafka_settings import producer_settings
+from quorate.transactions.application.outbox.kafka_settings import producer_settings
 
 SERVERS = "127.0.0.1:9092"
 

@@ -10,7 +10,7 @@ from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import quiet_cluster
 from quorate.testkit.node_simulator.settings import RunSettings
 from quorate.transactions import Coordinator, branch_key
-from quorate.transactions.sagas.commands import Intervention
+from quorate.transactions.model.sagas.commands import Intervention
 from tests.support.waiting import until
 
 SETTINGS = RunSettings(nodes=1, timing=TimingConfig(election_timeout_ms=3000, heartbeat_ms=1000, lease_ms=1200))
@@ -96,7 +96,7 @@ def shop():
         assert [] == cluster.loop.problems
 
 
-def with_runner(test):
+def with_worker(test):
     """Runs a test in the simulation, inside the service's `run_sagas` block."""
 
     async def inside(shop, **fixtures):
@@ -107,13 +107,13 @@ def with_runner(test):
 
 
 def with_steps(**retries):
-    """Does what `with_runner` does, for a service whose steps have a retry policy."""
+    """Does what `with_worker` does, for a service whose steps have a retry policy."""
 
     def decorate(test):
         def run(shop, **fixtures):
             service = Service(shop.client, **retries)
             service.cluster, service.run = shop.cluster, shop.run
-            return with_runner(test)(shop=service, **fixtures)
+            return with_worker(test)(shop=service, **fixtures)
 
         return wraps(test)(run)
 

@@ -8,8 +8,8 @@ import pytest
 from quorate.errors import BadRequest, Forbidden, Overloaded, from_wire, own_refusal, recreated, to_wire
 from quorate.primitives.errors import LOCAL_REJECTIONS, Busy
 from quorate.transactions import Closed, DuplicateTransaction, Refused, RolledBack, RollingBack, detached
-from quorate.transactions.actions.failures import Failure, failure_of
-from tests.deterministic.transactions.sagas.service import fail, in_turn, reached, shop, with_runner, with_steps
+from quorate.transactions.application.actions.failures import Failure, failure_of
+from tests.deterministic.transactions.sagas.service import fail, in_turn, reached, shop, with_steps, with_worker
 
 __all__ = ["shop"]
 
@@ -36,7 +36,7 @@ class SeatTaken(Refused):
 
 
 @pytest.mark.parametrize("operation", OPERATIONS)
-@with_runner
+@with_worker
 async def test_an_operation_is_retried_after_a_refusal_by_quorate_itself(shop, operation):
     errors = []
     shop.step = lambda _: fail(errors.pop()) if errors else asyncio.sleep(0, "done")
@@ -53,14 +53,14 @@ def test_a_database_action_says_no_only_with_the_refusal_of_the_application():
     assert dict.fromkeys(FAILURES, Failure.REJECTED) | dict.fromkeys((Refused, SeatTaken), Failure.DECLINED) == failures
 
 
-@with_runner
+@with_worker
 async def test_a_refusal_by_quorate_in_the_function_makes_the_run_stuck(shop):
     run = await shop.start(in_turn(lambda _: shop.book(), lambda _: fail(Overloaded("not now"))))
 
     assert "its function raised Overloaded: not now" == (await reached(run, "stuck")).reason
 
 
-@with_runner
+@with_worker
 async def test_a_subclass_that_the_application_defines_is_a_refusal(shop):
     shop.step = lambda _: fail(SeatTaken("12A"))
 
@@ -73,7 +73,7 @@ async def test_a_subclass_that_the_application_defines_is_a_refusal(shop):
     ("error", "text"),
     [(TimeoutError(), "TimeoutError"), (ExceptionGroup("tasks", [ExceptionGroup("more", [OSError("down")])]), "OSError: down")],
 )
-@with_runner
+@with_worker
 async def test_the_status_names_the_cause_of_a_failed_step(shop, error, text):
     shop.step = lambda _: fail(error)
 
@@ -81,7 +81,7 @@ async def test_the_status_names_the_cause_of_a_failed_step(shop, error, text):
 
 
 @pytest.mark.parametrize("kind", [*OWN_REFUSALS, Refused, SeatTaken])
-@with_runner
+@with_worker
 async def test_a_plain_saga_skips_a_compensation_only_after_the_refusal_of_the_application(shop, kind):
     shop.step = lambda _: fail(kind("no"))
 
@@ -97,7 +97,7 @@ async def test_a_plain_saga_skips_a_compensation_only_after_the_refusal_of_the_a
 
 
 @pytest.mark.parametrize("kind", [*OWN_REFUSALS, Refused, SeatTaken])
-@with_runner
+@with_worker
 async def test_a_step_without_a_compensation_is_rolled_back_only_by_the_refusal_of_the_application(shop, kind):
     shop.step = lambda _: fail(kind("no"))
 
@@ -110,7 +110,7 @@ async def test_a_step_without_a_compensation_is_rolled_back_only_by_the_refusal_
 
 @pytest.mark.parametrize("is_restated", [False, True])
 @pytest.mark.parametrize("place", ["same transaction", "detached", "detached from a durable saga"])
-@with_runner
+@with_worker
 async def test_the_refusal_of_an_inner_action_does_not_speak_for_the_step_that_called_it(shop, place, is_restated):
     async def call_inner():
         if place == "same transaction":
@@ -136,7 +136,7 @@ async def test_the_refusal_of_an_inner_action_does_not_speak_for_the_step_that_c
     assert ["book", "hold", *([] if is_restated else ["cancel None"])] == shop.calls
 
 
-@with_runner
+@with_worker
 async def test_an_application_can_raise_the_same_refusal_again(shop):
     refusal = SeatTaken("12A")
     shop.step = lambda _: fail(refusal)
@@ -156,7 +156,7 @@ async def await_a_cancelled_task():
 
 
 @pytest.mark.parametrize("is_durable", [False, True])
-@with_runner
+@with_worker
 async def test_a_step_that_awaits_a_cancelled_task_has_failed_and_is_retried(shop, is_durable):
     shop.step = lambda _: await_a_cancelled_task() if len(shop.calls) == 1 else asyncio.sleep(0)
 
@@ -196,7 +196,7 @@ async def test_a_cancellation_inside_a_durable_step_is_not_taken_for_a_shutdown(
     assert ["book", "book", "cancel None"] == shop.calls
 
 
-@with_runner
+@with_worker
 async def test_a_step_whose_own_task_is_cancelled_is_not_retried(shop):
     shop.step = lambda _: asyncio.Event().wait()
 
@@ -212,7 +212,7 @@ class Abort(BaseException):
 
 
 @pytest.mark.parametrize("kind", [Abort, BadRequest])
-@with_runner
+@with_worker
 async def test_a_transaction_does_not_commit_after_a_failure_that_is_not_retried(shop, kind):
     shop.step = lambda _: fail(kind("no"))
 

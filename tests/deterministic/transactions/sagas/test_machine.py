@@ -1,4 +1,4 @@
-"""The replicated state of durable sagas, under commands that no correct runner would send."""
+"""The replicated state of durable sagas, under commands that no correct worker would send."""
 
 from random import Random
 
@@ -6,12 +6,9 @@ import pytest
 from msgpack import packb
 
 from quorate.errors import BadRequest
-from quorate.transactions.commands import Begin, Commit, Decide, Expire, Finish, Resolve
-from quorate.transactions.coordinator.machine import CoordinatorMachine
-from quorate.transactions.coordinator.sagas import decisions
-from quorate.transactions.coordinator.sagas.scheduler import STALE_TIMERS_MAX, Scheduler
-from quorate.transactions.encoding import stamped
-from quorate.transactions.sagas.commands import (
+from quorate.transactions.model.commands import Begin, Commit, Decide, Expire, Finish, Resolve
+from quorate.transactions.model.encoding import stamped
+from quorate.transactions.model.sagas.commands import (
     AdvanceRun,
     ClaimRun,
     Event,
@@ -25,7 +22,10 @@ from quorate.transactions.sagas.commands import (
     StartRunOnce,
     WakeRuns,
 )
-from quorate.transactions.sagas.records import RunState
+from quorate.transactions.model.sagas.records import RunState
+from quorate.transactions.node.coordinator.machine import CoordinatorMachine
+from quorate.transactions.node.coordinator.sagas import decisions
+from quorate.transactions.node.coordinator.sagas.scheduler import STALE_TIMERS_MAX, Scheduler
 from tests.deterministic.transactions.sagas.commands import NOW_MS, apply, snapshot, start
 from tests.support.seeds import first_in_gate
 
@@ -85,7 +85,7 @@ def test_any_commands_decide_a_run_once_and_leave_a_restored_replica_identical(s
     assert len(machine.runs) < len(decided)
 
 
-def test_a_run_that_loses_ten_runners_in_a_row_is_stuck_until_it_is_retried():
+def test_a_run_that_loses_ten_workers_in_a_row_is_stuck_until_it_is_retried():
     machine, gid = CoordinatorMachine(), start(1).gid
     apply(machine, start(1))
     for epoch in range(1, 11):
@@ -143,7 +143,7 @@ def test_the_deadlines_of_ended_runs_do_not_accumulate_on_the_leader():
     machine = CoordinatorMachine()
     scheduler = Scheduler(machine.runs, {}, 0)
     machine.runs.on_changed = lambda old, run: scheduler.on_changed(old, run, 0, NOW_MS)
-    apply(machine, start(0, runner=""))
+    apply(machine, start(0, worker=""))
     for number in range(1, STALE_TIMERS_MAX + 100):
         apply(machine, start(number))
         apply(machine, AdvanceRun(start(number).gid, "a.1", 1, 1, [Event(EventKind.FINISH)]))

@@ -5,7 +5,7 @@ from inspect import iscoroutinefunction
 import pytest
 
 from quorate.transactions import Refused, RolledBack, SagaContext
-from tests.deterministic.transactions.sagas.service import fail, reached, shop, with_runner
+from tests.deterministic.transactions.sagas.service import fail, reached, shop, with_worker
 
 __all__ = ["shop"]
 CALLS = {
@@ -24,7 +24,7 @@ def test_the_table_has_every_operation():
     assert {name for name, each in vars(SagaContext).items() if iscoroutinefunction(each)} <= CALLS.keys()
 
 
-@with_runner
+@with_worker
 async def test_a_call_that_is_dropped_or_kept_stops_the_run(shop):
     def forgetting(name, is_kept, later):
         async def function(saga):
@@ -42,7 +42,7 @@ async def test_a_call_that_is_dropped_or_kept_stops_the_run(shop):
     assert [] == shop.calls
 
 
-@with_runner
+@with_worker
 async def test_a_call_that_a_step_drops_fails_that_step(shop):
     async def step(_):
         shop.ship().close()
@@ -53,7 +53,7 @@ async def test_a_call_that_a_step_drops_fails_that_step(shop):
     assert ("pending", True) == (status.steps[0].state, "ship was called but never ran" in status.reason)
 
 
-@with_runner
+@with_worker
 async def test_calls_may_be_awaited_later_in_their_order_or_be_left_by_a_rollback(shop):
     async def function(saga):
         calls = [saga.attempt(shop.book, 1), shop.book(2), saga.commit(), shop.ship(3)]

@@ -9,8 +9,8 @@ import pytest
 
 from quorate.errors import BadRequest
 from quorate.transactions import Coordinator, Refused, RolledBack, detached
-from quorate.transactions.coordinator.sagas import transitions
-from tests.deterministic.transactions.sagas.service import Service, fail, in_turn, reached, shop, with_runner
+from quorate.transactions.node.coordinator.sagas import transitions
+from tests.deterministic.transactions.sagas.service import Service, fail, in_turn, reached, shop, with_worker
 from tests.support.transactions.simulated_shop import simulated
 
 __all__ = ["shop"]
@@ -65,7 +65,7 @@ MISTAKES = {
 
 
 @pytest.mark.parametrize("name", MISTAKES)
-@with_runner
+@with_worker
 async def test_a_mistake_makes_the_run_stuck_even_if_the_function_catches_everything(shop, name, monkeypatch):
     monkeypatch.setattr(transitions, "BRANCHES_MAX", 5)
     monkeypatch.setattr(transitions, "STEPS_MAX", 25)
@@ -94,7 +94,7 @@ CHANGES = {
 
 
 @pytest.mark.parametrize("name", CHANGES)
-@with_runner
+@with_worker
 async def test_a_changed_function_is_stuck_until_a_corrected_one_is_retried(shop, name):
     change, message = CHANGES[name]
     run = await shop.start(in_turn(lambda _: shop.book({"a": 1, "b": 2}), lambda saga: saga.wait("paid", timeout=50)))
@@ -115,7 +115,7 @@ class Receipt:
     cents: int
 
 
-@with_runner
+@with_worker
 async def test_a_record_whose_class_is_missing_makes_the_run_stuck(shop, monkeypatch):
     run = await shop.start(in_turn(lambda saga: saga.record("receipt", lambda: Receipt(5)), lambda saga: saga.sleep(1)))
     await reached(run, "waiting")
@@ -125,7 +125,7 @@ async def test_a_record_whose_class_is_missing_makes_the_run_stuck(shop, monkeyp
 
 
 @pytest.mark.full
-@with_runner
+@with_worker
 async def test_the_deadline_rolls_a_stuck_run_back_and_keeps_the_cause(shop):
     run = await shop.start(in_turn(lambda _: shop.book("12A"), lambda _: asyncio.sleep(0, object())))
 
@@ -154,7 +154,7 @@ async def test_a_run_waits_for_its_own_version_and_survives_the_renaming_of_an_a
     assert ([], shop.branch_keys) == (newer.calls, renamed.branch_keys)
 
 
-@with_runner
+@with_worker
 async def test_a_pending_action_that_gains_a_confirm_handler_is_not_repeated(shop):
     shop.step = lambda _: fail(OSError("down"))
     run = await shop.start(lambda _: shop.book())
@@ -164,7 +164,7 @@ async def test_a_pending_action_that_gains_a_confirm_handler_is_not_repeated(sho
     assert "began as book@shop+cancel and is now book@shop+confirm+cancel" in (await reached(run, "stuck")).reason
 
 
-@with_runner
+@with_worker
 async def test_a_transaction_cannot_start_signal_or_cancel_a_run_unless_the_call_is_detached(shop):
     run = await shop.start(lambda saga: saga.wait("never"))
     async with shop.coordinator.begin():
@@ -177,7 +177,7 @@ async def test_a_transaction_cannot_start_signal_or_cancel_a_run_unless_the_call
     assert ("paid",) == (await reached(run, "ended")).unread_signals
 
 
-@with_runner
+@with_worker
 async def test_invalid_calls_are_refused_before_anything_is_stored(shop):
     for call, message in (
         (lambda: shop.order.start(7), "id must be a string"),

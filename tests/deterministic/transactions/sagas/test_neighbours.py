@@ -1,4 +1,4 @@
-"""Runs of durable sagas share their runners and the storage without harming each other. Generated populations combine these cases."""
+"""Runs of durable sagas share their workers and the storage without harming each other. Generated populations combine these cases."""
 
 import asyncio
 from collections import Counter
@@ -8,12 +8,21 @@ from msgpack import packb
 
 from quorate.errors import REGISTRY
 from quorate.transactions import Refused
-from quorate.transactions.coordinator.machine import CoordinatorMachine
-from quorate.transactions.coordinator.sagas import queues, space
-from quorate.transactions.coordinator.sagas.scheduler import Scheduler
-from quorate.transactions.encoding import stamped
-from quorate.transactions.sagas.commands import AdvanceRun, ClaimLimitedRun, ClaimRun, Event, EventKind, Offer, ReportResult, SignalRun
-from quorate.transactions.sagas.records import RunState
+from quorate.transactions.model.encoding import stamped
+from quorate.transactions.model.sagas.commands import (
+    AdvanceRun,
+    ClaimLimitedRun,
+    ClaimRun,
+    Event,
+    EventKind,
+    Offer,
+    ReportResult,
+    SignalRun,
+)
+from quorate.transactions.model.sagas.records import RunState
+from quorate.transactions.node.coordinator.machine import CoordinatorMachine
+from quorate.transactions.node.coordinator.sagas import queues, space
+from quorate.transactions.node.coordinator.sagas.scheduler import Scheduler
 from tests.deterministic.transactions.sagas.commands import NOW_MS, apply, start
 from tests.deterministic.transactions.sagas.service import Service, fail, reached, shop
 from tests.support.transactions.simulated_shop import simulated
@@ -24,7 +33,7 @@ ORDER, MAIL = "shop/order/1", "shop/mail/1"
 
 
 class Leader:
-    """A machine and its scheduler, with runners that claim whatever they are offered."""
+    """A machine and its scheduler, with workers that claim whatever they are offered."""
 
     def __init__(self) -> None:
         self.machine, self.now_ms = CoordinatorMachine(), 0
@@ -44,17 +53,17 @@ class Leader:
         self.now_ms += 500 * (lost_count is not None)
         self.scheduler.poll(self.now_ms)
 
-    def poll(self, runner, slot_count, sagas=None):
-        """Returns the numbers of the runs that the runner has claimed."""
-        held = [run.gid for run in self.machine.runs if run.is_held and run.runner == runner]
-        result = self.scheduler.on_poll(runner, sagas or {ORDER: 0}, slot_count - len(held), held, self.now_ms, NOW_MS + self.now_ms)
+    def poll(self, worker, slot_count, sagas=None):
+        """Returns the numbers of the runs that the worker has claimed."""
+        held = [run.gid for run in self.machine.runs if run.is_held and run.worker == worker]
+        result = self.scheduler.on_poll(worker, sagas or {ORDER: 0}, slot_count - len(held), held, self.now_ms, NOW_MS + self.now_ms)
         for offer in (Offer(*each) for each in result.offers):
-            assert [0, True] == self.apply(ClaimLimitedRun(offer.gid, runner, *offer[1:]))
+            assert [0, True] == self.apply(ClaimLimitedRun(offer.gid, worker, *offer[1:]))
         return [int(each[0][12:], 16) for each in result.offers]
 
     def report(self, number, *kinds):
         run = self.machine.runs.get(start(number).gid)
-        self.apply(AdvanceRun(run.gid, run.runner, run.epoch, run.sequence + 1, [Event(kind) for kind in kinds]))
+        self.apply(AdvanceRun(run.gid, run.worker, run.epoch, run.sequence + 1, [Event(kind) for kind in kinds]))
 
 
 @pytest.mark.parametrize("sagas", [(MAIL, ORDER), (ORDER, MAIL)])
@@ -83,7 +92,7 @@ def test_a_saga_with_slow_steps_neither_collects_all_slots_nor_loses_its_turn():
     assert [200, 200, 200 + queues.OVERDUE_MS] == slow
 
 
-def test_a_limit_spans_runners_and_versions_and_the_log_enforces_it():
+def test_a_limit_spans_workers_and_versions_and_the_log_enforces_it():
     leader, sagas = Leader(), {ORDER: 2, "shop/order/2": 2}
     leader.start(0, lost_count=0)
     leader.start(1, 2, version=2)
@@ -108,7 +117,7 @@ def test_suspects_are_taken_one_at_a_time_beside_other_runs():
     assert [2] == leader.poll("a.1", 9)
 
 
-def test_one_runner_is_emptied_for_a_run_that_has_lost_three_and_then_executes_it_alone():
+def test_one_worker_is_emptied_for_a_run_that_has_lost_three_and_then_executes_it_alone():
     leader = Leader()
     leader.start(1, 2)
     assert ([1], [2]) == (leader.poll("a.1", 1), leader.poll("b.1", 1))
@@ -123,7 +132,7 @@ def test_one_runner_is_emptied_for_a_run_that_has_lost_three_and_then_executes_i
     assert [4] == leader.poll("a.1", 9)
 
 
-def test_a_runner_with_a_long_step_is_not_left_idle_for_a_suspect():
+def test_a_worker_with_a_long_step_is_not_left_idle_for_a_suspect():
     leader = Leader()
     leader.start(1)
     leader.poll("a.1", 9)
@@ -135,23 +144,23 @@ def test_a_runner_with_a_long_step_is_not_left_idle_for_a_suspect():
     assert [2] == leader.poll("a.1", 9)
 
 
-def test_each_runner_tries_a_declined_run_once_unless_an_attempt_has_shown_the_mistake():
+def test_each_worker_tries_a_declined_run_once_unless_an_attempt_has_shown_the_mistake():
     leader, tried = Leader(), []
     leader.start(0, 1)
     leader.poll("a.1", 9)
     leader.report(0, EventKind.HALT)
     leader.report(1, EventKind.ACTION)
     leader.report(1, EventKind.FAILED, EventKind.HALT)
-    for runner in ("a.1", "b.1", "c.1") * 3:
-        for number in leader.poll(runner, 9):
-            tried.append((runner, number))
+    for worker in ("a.1", "b.1", "c.1") * 3:
+        for number in leader.poll(worker, 9):
+            tried.append((worker, number))
             leader.report(number, EventKind.HALT)
 
     assert [("b.1", 0), ("c.1", 0)] == tried
 
 
 @pytest.mark.parametrize("release", [EventKind.HALT, EventKind.RELEASE])
-def test_a_runner_that_gives_a_suspect_up_does_not_clear_it(release):
+def test_a_worker_that_gives_a_suspect_up_does_not_clear_it(release):
     leader = Leader()
     leader.start(0, lost_count=2)
     leader.poll("a.1", 9)
@@ -211,12 +220,12 @@ def test_only_the_first_result_of_the_same_pending_call_is_accepted_late():
 
 
 def presume_dead(service):
-    """Stops the polls of a runner whose steps continue, as if its process were frozen."""
-    service.coordinator._sagas.runner._polling.cancel()
+    """Stops the polls of a worker whose steps continue, as if its process were frozen."""
+    service.coordinator._sagas.worker._polling.cancel()
 
 
 @simulated
-async def test_the_result_of_a_runner_that_was_presumed_dead_is_used_and_its_successor_is_fenced(shop):
+async def test_the_result_of_a_worker_that_was_presumed_dead_is_used_and_its_successor_is_fenced(shop):
     peer = Service(shop.client)
     shop.step, peer.step = lambda _: asyncio.sleep(10, "first"), lambda _: asyncio.sleep(8, "second")
     peer.function = lambda _: peer.book()
@@ -268,7 +277,7 @@ async def test_an_interruption_does_not_count_as_an_attempt_unless_only_one_is_a
                 if number == 3:
                     status = await reached(run, "ended")
                 elif interruption == "loss":
-                    service.coordinator._sagas.runner._log.write = lambda _: fail(Refused("the network is cut"))
+                    service.coordinator._sagas.worker._log.write = lambda _: fail(Refused("the network is cut"))
 
     assert (outcome, call_count) == (status.outcome.value, calls.count("book"))
 
@@ -279,7 +288,7 @@ class Renamed(Refused):
 
 @pytest.mark.parametrize("defect", ["function", "journal", "class"])
 @simulated
-async def test_a_later_runner_continues_a_run_that_the_first_could_not_serve(shop, defect, monkeypatch):
+async def test_a_later_worker_continues_a_run_that_the_first_could_not_serve(shop, defect, monkeypatch):
     def correct(service):
         async def function(saga):
             try:
@@ -305,7 +314,7 @@ async def test_a_later_runner_continues_a_run_that_the_first_could_not_serve(sho
 
 
 @simulated
-async def test_a_failed_step_is_retried_in_another_runner(shop):
+async def test_a_failed_step_is_retried_in_another_worker(shop):
     broken, working = Service(shop.client, attempts=2, backoff=1), Service(shop.client, attempts=2)
     broken.step, working.function = lambda _: fail(OSError("no route")), lambda _: working.book()
     async with broken.coordinator, working.coordinator, broken.coordinator.run_sagas(), working.coordinator.run_sagas():
@@ -317,7 +326,7 @@ async def test_a_failed_step_is_retried_in_another_runner(shop):
 
 
 @simulated
-async def test_a_declared_limit_holds_across_runners(shop):
+async def test_a_declared_limit_holds_across_workers(shop):
     services, counts = [Service(shop.client, concurrency=3) for _ in range(2)], Counter()
 
     async def step(_):

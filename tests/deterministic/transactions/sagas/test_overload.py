@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from quorate.errors import Overloaded
-from quorate.transactions.coordinator.sagas import transitions
-from tests.deterministic.transactions.sagas.service import Service, reached, shop, with_runner
+from quorate.transactions.node.coordinator.sagas import transitions
+from tests.deterministic.transactions.sagas.service import Service, reached, shop, with_worker
 from tests.support.transactions.simulated_shop import simulated
 from tests.support.waiting import until
 
@@ -15,7 +15,7 @@ __all__ = ["shop"]
 
 @pytest.mark.parametrize("has_id", [True, False])
 @pytest.mark.parametrize("limits", [{"JOURNAL_BYTES_MAX": 1_000}, {"STEPS_MAX": 8, "UNREAD_MAX": 8}], ids=["bytes", "count"])
-@with_runner
+@with_worker
 async def test_unread_signals_slow_their_sender_and_leave_the_journal_its_room(shop, monkeypatch, limits, has_id):
     for name, value in limits.items():
         monkeypatch.setattr(transitions, name, value)

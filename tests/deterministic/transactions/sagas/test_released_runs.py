@@ -8,10 +8,10 @@ from msgpack import unpackb
 
 from quorate.errors import BadRequest
 from quorate.protocols.core import Entry, Kind
-from quorate.transactions.coordinator.machine import CoordinatorMachine
-from quorate.transactions.records import GROUP
-from quorate.transactions.sagas.commands import Intervention
-from quorate.transactions.sagas.records import SAGA_VERSION, STRICT_VERSION, WORKFLOW_VERSION
+from quorate.transactions.model.records import GROUP
+from quorate.transactions.model.sagas.commands import Intervention
+from quorate.transactions.model.sagas.records import SAGA_VERSION, STRICT_VERSION, WORKFLOW_VERSION
+from quorate.transactions.node.coordinator.machine import CoordinatorMachine
 from tests.deterministic.transactions.sagas.commands import snapshot
 from tests.deterministic.transactions.sagas.fixtures.make import IDS
 from tests.deterministic.transactions.sagas.fixtures.make_workflows import WORKFLOW_IDS, declare_once, workflow
@@ -34,7 +34,7 @@ def load(shop, release, version):
     declare_once(shop)
     machine.version, shop.function = version, workflow(shop)
     for run in stored.runs:
-        machine.runs.put(run._replace(runner=run.runner and "old.1"))
+        machine.runs.put(run._replace(worker=run.worker and "old.1"))
     return machine
 
 

@@ -7,15 +7,15 @@ from dataclasses import dataclass
 import pytest
 
 from quorate.transactions import Closed
-from quorate.transactions.coordinator.machine import CoordinatorMachine
-from quorate.transactions.coordinator.sagas import transitions
-from quorate.transactions.coordinator.sagas.digests import DAY_MS, SIGNAL_DAY_COUNT, START_DAY_COUNT
-from quorate.transactions.records import pack
-from quorate.transactions.sagas.commands import AdvanceRun, Denied, Event, EventKind, SendSignal, Started, StartRunOnce, WakeRuns
-from quorate.transactions.sagas.records import DEFAULT_RETENTION_MS
-from quorate.transactions.sagas.values import encode, fingerprint
+from quorate.transactions.application.sagas.values import encode, fingerprint
+from quorate.transactions.model.records import pack
+from quorate.transactions.model.sagas.commands import AdvanceRun, Denied, Event, EventKind, SendSignal, Started, StartRunOnce, WakeRuns
+from quorate.transactions.model.sagas.records import DEFAULT_RETENTION_MS
+from quorate.transactions.node.coordinator.machine import CoordinatorMachine
+from quorate.transactions.node.coordinator.sagas import transitions
+from quorate.transactions.node.coordinator.sagas.digests import DAY_MS, SIGNAL_DAY_COUNT, START_DAY_COUNT
 from tests.deterministic.transactions.sagas.commands import apply, snapshot, start
-from tests.deterministic.transactions.sagas.service import reached, shop, with_runner
+from tests.deterministic.transactions.sagas.service import reached, shop, with_worker
 
 __all__ = ["shop"]
 
@@ -40,7 +40,7 @@ def test_only_equal_arguments_have_one_fingerprint(wrap):
     assert len(different) == len({fingerprint_of(wrap(each)) for each in different})
 
 
-@with_runner
+@with_worker
 async def test_a_start_with_other_arguments_is_refused_while_the_run_waits_after_a_restart_and_after_its_end(shop):
     async def function(saga):
         await saga.receive("next")
@@ -112,7 +112,7 @@ def test_a_restarted_run_knows_all_signals_for_a_week_and_the_last_ones_for_ever
     assert unread == [each.key for each in machine.runs.get(successor.gid).signals if not each.is_read]
 
 
-@with_runner
+@with_worker
 async def test_retries_of_signals_are_ignored_after_many_restarts_but_not_by_a_new_run_with_the_same_id(shop, monkeypatch):
     monkeypatch.setattr(transitions, "CARRIED_MAX", 1)
     large = "x" * 2 * transitions.CARRIED_BYTES_MAX
@@ -159,7 +159,7 @@ def test_a_start_is_a_repeat_if_its_arguments_are_written_alike_or_reach_the_sam
 
 
 @pytest.mark.parametrize("stage", ["unread", "read", "ended", "carried", "remembered"])
-@with_runner
+@with_worker
 async def test_a_signal_with_a_used_id_and_another_value_is_refused(shop, monkeypatch, stage):
     monkeypatch.setattr(transitions, "CARRIED_MAX", 1)
 
@@ -183,7 +183,7 @@ async def test_a_signal_with_a_used_id_and_another_value_is_refused(shop, monkey
     assert ("paid",) * (stage == "unread") == (await run.status()).unread_signals
 
 
-@with_runner
+@with_worker
 async def test_a_signal_from_a_client_that_sends_no_fingerprint_is_a_repeat_in_either_order(shop):
     run = await shop.start(lambda saga: saga.wait("end"))
     await run.signal("paid", 1, id="a")

@@ -8,10 +8,10 @@ import pytest
 
 from quorate.errors import Unavailable
 from quorate.transactions import Closed, Mixed, Outcome, Refused, RolledBack, UnknownRun
-from quorate.transactions.coordinator.sagas import summary
-from quorate.transactions.records import GROUP, State
-from quorate.transactions.sagas.commands import Intervention
-from tests.deterministic.transactions.sagas.service import Service, fail, in_turn, reached, shop, with_runner
+from quorate.transactions.model.records import GROUP, State
+from quorate.transactions.model.sagas.commands import Intervention
+from quorate.transactions.node.coordinator.sagas import summary
+from tests.deterministic.transactions.sagas.service import Service, fail, in_turn, reached, shop, with_worker
 from tests.support.tracing import recording
 from tests.support.transactions.simulated_shop import simulated
 from tests.support.waiting import until
@@ -20,7 +20,7 @@ __all__ = ["shop"]
 
 
 @pytest.mark.full
-@with_runner
+@with_worker
 async def test_commit_waits_for_the_confirm_handlers_and_ends_cancellation_and_the_deadline(shop):
     run = await shop.start(in_turn(lambda _: shop.hold(1), lambda s: s.commit(), lambda _: shop.ship(), lambda s: s.sleep(101)))
     status = await reached(run, "waiting")
@@ -33,7 +33,7 @@ async def test_commit_waits_for_the_confirm_handlers_and_ends_cancellation_and_t
 
 
 @pytest.mark.full
-@with_runner
+@with_worker
 async def test_an_id_and_its_signals_are_kept_for_the_retention(shop):
     run = await shop.start(in_turn(lambda saga: saga.wait("paid"), lambda _: fail(Refused("sold out"))))
     await run.signal("paid", {"a": 1, "b": 2})
@@ -53,7 +53,7 @@ async def test_an_id_and_its_signals_are_kept_for_the_retention(shop):
     assert first.gid != (await (await shop.order.start("7")).status()).gid
 
 
-@with_runner
+@with_worker
 async def test_a_waiting_run_holds_no_task_writes_nothing_and_records_no_cleanup(shop):
     async def function(saga):
         try:
@@ -66,12 +66,12 @@ async def test_a_waiting_run_holds_no_task_writes_nothing_and_records_no_cleanup
     last_entry_ms = replica.machine.outcomes.clock.wall_ms
     await asyncio.sleep(20)
 
-    assert ([], {}, last_entry_ms) == (shop.calls, shop.coordinator._sagas.runner._slots, replica.machine.outcomes.clock.wall_ms)
+    assert ([], {}, last_entry_ms) == (shop.calls, shop.coordinator._sagas.worker._slots, replica.machine.outcomes.clock.wall_ms)
     await shop.order.get("7").result()
     assert ["book"] == shop.calls
 
 
-@with_runner
+@with_worker
 async def test_the_first_execution_sees_what_a_replay_would_see(shop):
     tenant, seats = ContextVar("tenant", default=None), []
 
@@ -82,7 +82,7 @@ async def test_the_first_execution_sees_what_a_replay_would_see(shop):
     async def function(saga):
         return await shop.book(seats) is seats, tenant.get()
 
-    await asyncio.sleep(0.5)  # The runner has polled, so it takes the run as it starts.
+    await asyncio.sleep(0.5)  # The worker has polled, so it takes the run as it starts.
     tenant.set("caller")
     shop.step = change
 
@@ -90,7 +90,7 @@ async def test_the_first_execution_sees_what_a_replay_would_see(shop):
 
 
 @pytest.mark.parametrize(("duration_s", "compensation"), [(10, "cancel 12A"), (1_000, "cancel None")])
-@with_runner
+@with_worker
 async def test_a_cancellation_waits_for_the_running_step_but_not_for_ever(shop, duration_s, compensation):
     shop.step = lambda value: asyncio.sleep(duration_s, value)
     run = await shop.start(in_turn(lambda _: shop.book("12A"), lambda _: shop.ship()))
@@ -120,7 +120,7 @@ async def test_a_shutdown_hands_a_run_over_after_its_step_or_after_the_timeout(s
 
 
 @simulated
-async def test_a_runner_keeps_to_its_concurrency_and_its_runs_survive_garbage_collection(shop):
+async def test_a_worker_keeps_to_its_concurrency_and_its_runs_survive_garbage_collection(shop):
     async with shop.coordinator, shop.coordinator.run_sagas(concurrency=3):
         shop.step = lambda _: asyncio.sleep(2)
         runs = [await shop.start(lambda _: shop.book(), str(id)) for id in range(7)]
@@ -147,7 +147,7 @@ async def test_an_operator_grants_new_attempts_or_ends_a_committed_run_as_mixed(
         assert (4, Outcome.MIXED) == (len(shop.calls), await shop.coordinator.outcome(status.gid))
 
 
-@with_runner
+@with_worker
 async def test_rolling_back_a_step_without_a_compensation_is_mixed(shop):
     run = await shop.start(in_turn(lambda _: shop.book(1), lambda _: shop.ship(), lambda _: fail(Refused("too late"))))
 
@@ -168,7 +168,7 @@ async def test_closing_the_coordinator_ends_the_wait_for_a_result(shop):
         await waiting
 
 
-@with_runner
+@with_worker
 async def test_every_execution_and_compensation_continues_the_trace_of_the_start(shop):
     with recording() as spans:
         with spans.block("request"):
@@ -179,7 +179,7 @@ async def test_every_execution_and_compensation_continues_the_trace_of_the_start
     assert {f"request > start order > {path}" for path in paths} == spans.paths()
 
 
-@with_runner
+@with_worker
 async def test_a_step_that_hangs_raises_an_alarm_but_a_series_of_steps_does_not(shop, monkeypatch):
     monkeypatch.setattr(summary, "STALLED_MS", 10_000)
     shop.step = asyncio.sleep
@@ -190,7 +190,7 @@ async def test_a_step_that_hangs_raises_an_alarm_but_a_series_of_steps_does_not(
         assert count == len(list(summary.leader_lines(summaries))) == summaries[0].stalled_count
 
 
-@with_runner
+@with_worker
 async def test_a_database_that_was_never_reached_raises_the_alarm_until_the_run_continues(shop):
     shop.coordinator._participants.qualified_name = lambda *_: fail(Unavailable("no route"))
     await shop.start(in_turn(lambda _: shop.book(), lambda saga: saga.wait("paid")))

@@ -5,10 +5,10 @@ import asyncio
 import pytest
 
 from quorate.transactions import Refused, StepFailed
-from quorate.transactions.coordinator.driver import HEARTBEAT_TIMEOUT_MS
-from quorate.transactions.coordinator.sagas.scheduler import Scheduler
-from quorate.transactions.coordinator.sagas.table import RunTable
-from quorate.transactions.sagas.records import Step, StepKind, StepState
+from quorate.transactions.model.sagas.records import Step, StepKind, StepState
+from quorate.transactions.node.coordinator.driver import HEARTBEAT_TIMEOUT_MS
+from quorate.transactions.node.coordinator.sagas.scheduler import Scheduler
+from quorate.transactions.node.coordinator.sagas.table import RunTable
 from tests.deterministic.transactions.sagas.commands import NOW_MS, start
 from tests.deterministic.transactions.sagas.service import reached, shop, with_steps
 
@@ -51,7 +51,7 @@ async def test_a_run_continues_beside_a_step_that_it_has_given_up_but_ends_after
     ("state", "attempt_count", "may_linger"),
     [(StepState.DONE, 1, False), (StepState.DONE, 2, True), (StepState.PENDING, 1, True), (StepState.COMPENSATED, 1, True)],
 )
-def test_a_new_leader_assumes_that_an_unfinished_attempt_is_running_until_the_runners_have_had_time_to_poll(
+def test_a_new_leader_assumes_that_an_unfinished_attempt_is_running_until_the_workers_have_had_time_to_poll(
     state, attempt_count, may_linger
 ):
     runs, step = RunTable(), Step(StepKind.ACTION, "book", 0, state=state, attempt_count=attempt_count)

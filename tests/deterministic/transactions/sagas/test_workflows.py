@@ -6,11 +6,11 @@ import pytest
 
 from quorate.errors import Overloaded
 from quorate.transactions import Closed, Mixed, Refused, RolledBack, StepFailed
-from quorate.transactions.actions.writes import current_step
-from quorate.transactions.coordinator.sagas import transitions
-from quorate.transactions.records import GROUP
-from quorate.transactions.sagas.commands import Intervention
-from tests.deterministic.transactions.sagas.service import fail, in_turn, reached, shop, with_runner, with_steps
+from quorate.transactions.application.actions.writes import current_step
+from quorate.transactions.model.records import GROUP
+from quorate.transactions.model.sagas.commands import Intervention
+from quorate.transactions.node.coordinator.sagas import transitions
+from tests.deterministic.transactions.sagas.service import fail, in_turn, reached, shop, with_steps, with_worker
 from tests.support.transactions.simulated_shop import has_warned, simulated
 from tests.support.waiting import until
 
@@ -30,7 +30,7 @@ def steps_of(status):
 # Signals
 
 
-@with_runner
+@with_worker
 async def test_signals_are_received_once_each_in_the_order_of_their_arrival(shop):
     async def function(saga):
         await saga.wait("go")
@@ -63,7 +63,7 @@ async def has_steps(run, count):
 
 
 @pytest.mark.parametrize("id", [None, "event"])
-@with_runner
+@with_worker
 async def test_a_signal_that_arrives_during_a_reminder_ends_the_next_wait(shop, id):
     async def function(saga):
         await saga.commit()
@@ -81,7 +81,7 @@ async def test_a_signal_that_arrives_during_a_reminder_ends_the_next_wait(shop, 
     assert (("paid", 7), 2) == (await run.result(), len(shop.calls))
 
 
-@with_runner
+@with_worker
 async def test_a_wait_takes_a_signal_with_an_id_and_closes_its_name(shop):
     run = await shop.start(in_turn(lambda saga: saga.wait("paid"), lambda saga: saga.wait("go"), lambda saga: saga.receive("a", "paid")))
     await run.signal("paid", 1, id="a")
@@ -102,7 +102,7 @@ async def first_of(saga, *names):
     return first
 
 
-@with_runner
+@with_worker
 async def test_a_flood_of_signals_is_pushed_back_and_does_not_make_the_run_stuck(shop, monkeypatch):
     monkeypatch.setattr(transitions, "STEPS_MAX", 4)
     monkeypatch.setattr(transitions, "UNREAD_MAX", 5)
@@ -120,7 +120,7 @@ async def test_a_flood_of_signals_is_pushed_back_and_does_not_make_the_run_stuck
 # Restarts
 
 
-@with_runner
+@with_worker
 async def test_a_restart_commits_and_passes_on_the_id_the_unread_signals_and_the_ids_of_the_read_ones(shop):
     async def function(saga):
         _, value = await saga.receive("month")
@@ -143,7 +143,7 @@ async def test_a_restart_commits_and_passes_on_the_id_the_unread_signals_and_the
 
 
 @pytest.mark.full
-@with_runner
+@with_worker
 async def test_a_restarted_run_can_roll_back_and_outlives_the_record_of_its_predecessor(shop):
     async def function(saga):
         await shop.book(shop.notes[-1])
@@ -161,7 +161,7 @@ async def test_a_restarted_run_can_roll_back_and_outlives_the_record_of_its_pred
     assert ["book", "book", "cancel second"] == shop.calls
 
 
-@with_runner
+@with_worker
 async def test_the_retry_of_a_signal_without_an_id_is_not_received_again_after_a_restart(shop):
     run = await shop.start(in_turn(lambda saga: saga.receive("paid"), lambda saga: shop.order.restart(saga, "again")))
     await run.signal("paid", 1)
@@ -173,7 +173,7 @@ async def test_the_retry_of_a_signal_without_an_id_is_not_received_again_after_a
     assert ["receive pending"] == steps_of(await reached(run, "waiting"))
 
 
-@with_runner
+@with_worker
 async def test_a_cancellation_during_a_restart_applies_to_the_successor(shop):
     shop.handle = lambda: asyncio.sleep(2)
     run = await shop.start(in_turn(lambda _: shop.hold(1), shop.order.restart))
@@ -185,7 +185,7 @@ async def test_a_cancellation_during_a_restart_applies_to_the_successor(shop):
     assert ["hold", "confirm 1"] == shop.calls
 
 
-@with_runner
+@with_worker
 async def test_a_loop_of_restarts_does_not_fill_the_storage(shop):
     run = await shop.start(lambda saga: shop.order.restart(saga) if len(shop.notes) < 30 else saga.wait("end"))
     await reached(run, "waiting")
@@ -309,7 +309,7 @@ async def in_either(shop, is_durable, function):
     ("action", "has_written", "later"),
     [("book", False, []), ("book", True, ["cancel None"]), ("hold", False, []), ("hold", True, ["cancel None"])],
 )
-@with_runner
+@with_worker
 async def test_a_function_catches_a_refusal_with_its_class_and_details(shop, is_durable, action, has_written, later):
     async def step(_):
         if has_written:
@@ -328,7 +328,7 @@ async def test_a_function_catches_a_refusal_with_its_class_and_details(shop, is_
     assert [action, *later] == shop.calls
 
 
-@with_runner
+@with_worker
 async def test_an_attribute_that_cannot_be_stored_is_left_out_with_a_warning(shop):
     shop.step = lambda _: fail(Declined(51, response=object()))
 
@@ -343,7 +343,7 @@ class Abort(BaseException):
 
 @pytest.mark.parametrize("error", [SystemExit(0), Abort(), BaseExceptionGroup("tasks", [SystemExit(1)])], ids=repr)
 @pytest.mark.parametrize("place", ["step", "record", "function", "handler"])
-@with_runner
+@with_worker
 async def test_no_code_of_a_run_can_end_its_worker(shop, place, error):
     errors = [error]
 

@@ -9,7 +9,7 @@ from sqlalchemy.orm import Session, sessionmaker
 
 from quorate.errors import BadRequest
 from quorate.transactions import Coordinator
-from quorate.transactions.sql.connections import Connections
+from quorate.transactions.application.sql.connections import Connections
 
 
 @pytest.mark.parametrize(

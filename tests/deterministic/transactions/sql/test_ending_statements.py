@@ -2,7 +2,7 @@
 
 import pytest
 
-from quorate.transactions.sql.statements import is_ordinary, mysql_ending, standard_ending
+from quorate.transactions.application.sql.statements import is_ordinary, mysql_ending, standard_ending
 
 PROCEDURES = {
     (None, "harmless"): "BEGIN DECLARE n INT; IF n THEN SET n = TRUNCATE(1.5, 0); END IF; CREATE TEMPORARY TABLE t (n INT); END",

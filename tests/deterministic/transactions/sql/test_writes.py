@@ -2,7 +2,7 @@
 
 import pytest
 
-from quorate.transactions.sql.statements import is_write, written_table
+from quorate.transactions.application.sql.statements import is_write, written_table
 
 READS = [
     "SELECT 1",

@@ -18,7 +18,7 @@ from sqlalchemy import text
 
 import quorate.sync.transactions
 import quorate.transactions
-from quorate.transactions.header import HEADER
+from quorate.transactions.model.header import HEADER
 
 api, role, endpoints, effects, xa_url, at_url, tcc_url = sys.argv[1:]
 ACCOUNT = 0 if role.startswith("join") else 1

@@ -24,10 +24,10 @@ from quorate.testkit.chaos.scenario import Load
 from quorate.testkit.chaos.workloads import ETCD, available, named
 from quorate.testkit.checkers.histories.recorder import Recorder
 from quorate.testkit.checkers.verdict import Validity
-from quorate.transactions.administration import Administration
-from quorate.transactions.client.keys import GroupKeys
-from quorate.transactions.records import began_ms
-from quorate.transactions.resources import BranchId
+from quorate.transactions.application.core.keys import GroupKeys
+from quorate.transactions.model.administration import Administration
+from quorate.transactions.model.records import began_ms
+from quorate.transactions.model.resources import BranchId
 from tests.support.cluster.processes import wait_complete
 from tests.support.runs import until_acknowledged
 from tests.support.waiting import PATIENCE_S, until

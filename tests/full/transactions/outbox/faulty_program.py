@@ -13,11 +13,11 @@ from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncSession
 
 from quorate.errors import QuorateError, Unavailable
-from quorate.transactions.outbox.inbox import Inbox
-from quorate.transactions.outbox.message import OutboxMessage
-from quorate.transactions.outbox.outbox import Outbox
-from quorate.transactions.outbox.relay import RelaySettings
-from quorate.transactions.sql.connections import Connections
+from quorate.transactions.application.outbox.inbox import Inbox
+from quorate.transactions.application.outbox.message import OutboxMessage
+from quorate.transactions.application.outbox.outbox import Outbox
+from quorate.transactions.application.outbox.relay import RelaySettings
+from quorate.transactions.application.sql.connections import Connections
 
 SETTINGS = RelaySettings(attempts=20, lease_s=3, backoff_s_max=0.2)
 AGAIN_S = 0.1

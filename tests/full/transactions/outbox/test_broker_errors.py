@@ -16,11 +16,11 @@ from redis.exceptions import RedisError
 from quorate.cluster.local.ports import free_ports
 from quorate.errors import Unavailable
 from quorate.transactions import JetStream, MessageRejected, OutboxMessage, Publisher, RabbitMQ, RedisStreams
-from quorate.transactions.outbox.message import BYTES, SIZE_MAX
-from quorate.transactions.outbox.outbox import Outbox
-from quorate.transactions.outbox.publisher import Destination
-from quorate.transactions.outbox.relay import RelaySettings
-from quorate.transactions.sql.connections import Connections
+from quorate.transactions.application.outbox.message import BYTES, SIZE_MAX
+from quorate.transactions.application.outbox.outbox import Outbox
+from quorate.transactions.application.outbox.publisher import Destination
+from quorate.transactions.application.outbox.relay import RelaySettings
+from quorate.transactions.application.sql.connections import Connections
 from tests.support.brokers import NatsServer, RabbitMQServer, nats_server
 from tests.support.databases import Server, running
 from tests.support.lock_servers import RedisServer

@@ -12,15 +12,15 @@ from aio_pika.exceptions import DeliveryError
 from redis.asyncio import Redis
 
 from quorate.errors import Unavailable
-from quorate.transactions.outbox.jetstream import JetStream
-from quorate.transactions.outbox.kafka import Kafka
-from quorate.transactions.outbox.message import OutboxMessage, encode
-from quorate.transactions.outbox.outbox import Outbox
-from quorate.transactions.outbox.publisher import Broker, Publisher
-from quorate.transactions.outbox.rabbitmq import RabbitMQ
-from quorate.transactions.outbox.redis_streams import RedisStreams
-from quorate.transactions.outbox.relay import RelaySettings
-from quorate.transactions.sql.connections import Connections
+from quorate.transactions.application.outbox.jetstream import JetStream
+from quorate.transactions.application.outbox.kafka import Kafka
+from quorate.transactions.application.outbox.message import OutboxMessage, encode
+from quorate.transactions.application.outbox.outbox import Outbox
+from quorate.transactions.application.outbox.publisher import Broker, Publisher
+from quorate.transactions.application.outbox.rabbitmq import RabbitMQ
+from quorate.transactions.application.outbox.redis_streams import RedisStreams
+from quorate.transactions.application.outbox.relay import RelaySettings
+from quorate.transactions.application.sql.connections import Connections
 from tests.support.brokers import NatsServer, nats_server, rabbitmq_server
 from tests.support.databases import Server, running
 from tests.support.kafka import MockKafka, consume, kafka_server

@@ -19,11 +19,11 @@ from confluent_kafka import KafkaError
 
 from quorate.errors import Unavailable
 from quorate.transactions import Coordinator, Kafka, MessageRejected, OutboxMessage
-from quorate.transactions.outbox.kafka_producer import BatchRejected, KafkaProducer
-from quorate.transactions.outbox.message import BYTES, SIZE_MAX
-from quorate.transactions.outbox.outbox import Outbox
-from quorate.transactions.outbox.relay import RelaySettings
-from quorate.transactions.sql.connections import Connections
+from quorate.transactions.application.outbox.kafka_producer import BatchRejected, KafkaProducer
+from quorate.transactions.application.outbox.message import BYTES, SIZE_MAX
+from quorate.transactions.application.outbox.outbox import Outbox
+from quorate.transactions.application.outbox.relay import RelaySettings
+from quorate.transactions.application.sql.connections import Connections
 from tests.support.kafka import INIT_PRODUCER_ID, PRODUCE, MockKafka, consume, kafka_server
 from tests.support.transactions.outbox.backlog import backlog, send, until_empty
 from tests.support.waiting import PATIENCE_S, until

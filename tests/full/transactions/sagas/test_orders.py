@@ -11,7 +11,7 @@ import pytest
 from quorate import connect
 from quorate.errors import Unavailable, Uncertain
 from quorate.transactions import RolledBack
-from quorate.transactions.records import GROUP
+from quorate.transactions.model.records import GROUP
 from tests.full.transactions.sagas import shop
 from tests.support.cluster.processes import STEADY, running_cluster
 from tests.support.databases import postgresql

@@ -12,8 +12,8 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, create_async_engin
 
 from quorate.sql_engines import WITHOUT_PREPARED_STATEMENTS
 from quorate.transactions import Outbox, OutboxMessage, RolledBack
-from quorate.transactions.outbox.relay import RelaySettings
-from quorate.transactions.sql.connections import Connections
+from quorate.transactions.application.outbox.relay import RelaySettings
+from quorate.transactions.application.sql.connections import Connections
 from tests.support.databases import PostgreSQL, Server, running
 from tests.support.pgbouncer import pgbouncer, pgbouncer_for
 from tests.support.relay import Relay, relay
@@ -152,7 +152,7 @@ async def test_pgbouncer_survives_a_relay_whose_database_is_paused(driver: str, 
             tap.requests, count = [], len(tap.connections)
             with monkeypatch.context() as patch:
                 for name in "CONTROL_TIMEOUT_S", "CONNECT_TIMEOUT_S":
-                    patch.setattr(f"quorate.transactions.sql.connections.{name}", 0.2)
+                    patch.setattr(f"quorate.transactions.application.sql.connections.{name}", 0.2)
                 server.pause()
                 try:
                     await until(lambda: len(tap.connections) > count + 2, "further connections")

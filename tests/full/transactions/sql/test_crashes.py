@@ -15,10 +15,10 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from quorate.django.durability import exists_durably
 from quorate.errors import BadRequest, QuorateError
 from quorate.transactions import Outcome
-from quorate.transactions.outbox.administration import OutboxAdministration
-from quorate.transactions.outbox.message import OutboxMessage
-from quorate.transactions.outbox.store import OutboxStore
-from quorate.transactions.sql.connections import Connections
+from quorate.transactions.application.outbox.administration import OutboxAdministration
+from quorate.transactions.application.outbox.message import OutboxMessage
+from quorate.transactions.application.outbox.store import OutboxStore
+from quorate.transactions.application.sql.connections import Connections
 from tests.support.databases import MariaDB, MySQL, MySQL8, PostgreSQL, Server, running
 from tests.support.transactions.at.shop import Stop
 from tests.support.transactions.sql.ledger import WAYS, new_ledger, spend

@@ -9,9 +9,9 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from quorate.errors import QuorateError, Unavailable
-from quorate.transactions.resources import BranchResult
-from quorate.transactions.sql.connections import Connections
-from quorate.transactions.sql.database import SqlDatabase
+from quorate.transactions.application.sql.connections import Connections
+from quorate.transactions.application.sql.database import SqlDatabase
+from quorate.transactions.model.resources import BranchResult
 from tests.contracts.resource_manager import COORDINATOR, new_branch
 from tests.support.databases import Server
 from tests.support.transactions.sql.ledger import SPEND, Ledger, on, spend

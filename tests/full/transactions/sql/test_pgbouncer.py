@@ -10,8 +10,8 @@ import pytest
 from sqlalchemy import make_url, text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
-from quorate.transactions.resources import BranchResult
-from quorate.transactions.sql.database import SqlDatabase
+from quorate.transactions.application.sql.database import SqlDatabase
+from quorate.transactions.model.resources import BranchResult
 from tests.contracts.resource_manager import COORDINATOR, new_branch
 from tests.support.databases import Server
 from tests.support.pgbouncer import pgbouncer

@@ -14,13 +14,13 @@ from sqlalchemy.orm import sessionmaker
 from quorate.sync import Lock, SqlBackend
 from quorate.sync.transactions import Coordinator as SyncCoordinator
 from quorate.transactions import RolledBack, WriteOutsideAction
-from quorate.transactions.administration import OutcomeLookup
-from quorate.transactions.doctor import examine
-from quorate.transactions.encoding import ResultTag
-from quorate.transactions.errors import Outcome
-from quorate.transactions.outbox.store import OutboxStore
-from quorate.transactions.resources import Operation
-from quorate.transactions.sql.connections import Connections
+from quorate.transactions.application.doctor import examine
+from quorate.transactions.application.outbox.store import OutboxStore
+from quorate.transactions.application.sql.connections import Connections
+from quorate.transactions.model.administration import OutcomeLookup
+from quorate.transactions.model.encoding import ResultTag
+from quorate.transactions.model.errors import Outcome
+from quorate.transactions.model.resources import Operation
 from tests.contracts.resource_manager import COORDINATOR, ResourceManagerContract, new_branch
 from tests.support.databases import as_administrator
 from tests.support.pgpool import SplitReads, pgpool

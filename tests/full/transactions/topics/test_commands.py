@@ -9,9 +9,9 @@ from msgpack import packb
 
 from quorate import connect
 from quorate.transactions import Coordinator
-from quorate.transactions.topics.client.administration import TopicsAdministration
-from quorate.transactions.topics.operations import Fail, Hold, Join
-from quorate.transactions.topics.records import FAILURES_MAX
+from quorate.transactions.application.topics.administration import TopicsAdministration
+from quorate.transactions.model.topics.operations import Fail, Hold, Join
+from quorate.transactions.model.topics.records import FAILURES_MAX
 from tests.full.transactions.live_cluster import World
 from tests.support.cli.command import Command
 from tests.support.transactions.topics.topic_log import gid

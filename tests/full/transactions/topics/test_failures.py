@@ -11,11 +11,11 @@ from quorate import connect
 from quorate.cluster.local import LocalCluster
 from quorate.errors import QuorateError, Unavailable
 from quorate.transactions import Coordinator, Outcome
-from quorate.transactions.administration import Administration
-from quorate.transactions.resources import TOPICS, BranchId, BranchResult
-from quorate.transactions.topics.broker.service import GROUP
-from quorate.transactions.topics.client.administration import TopicsAdministration
-from quorate.transactions.topics.client.branch import TopicsResource
+from quorate.transactions.application.topics.administration import TopicsAdministration
+from quorate.transactions.application.topics.branch import TopicsResource
+from quorate.transactions.model.administration import Administration
+from quorate.transactions.model.resources import TOPICS, BranchId, BranchResult
+from quorate.transactions.node.broker.service import GROUP
 from tests.support.cluster.processes import running_cluster
 from tests.support.transactions.topics.shop import Shop
 from tests.support.waiting import PATIENCE_S, until

@@ -14,9 +14,9 @@ from quorate.cluster.kv.keyvalue_rpc import GAUGES
 from quorate.cluster.node.monitoring.metrics import METRICS, PREFIX, group_readings, log_readings, samples
 from quorate.cluster.storage.commit import Counters
 from quorate.protocols.core import Progress
-from quorate.transactions.coordinator import unfinished as transactions
-from quorate.transactions.coordinator.sagas import summary as sagas
-from quorate.transactions.topics.broker import service as topics
+from quorate.transactions.node.broker import service as topics
+from quorate.transactions.node.coordinator import unfinished as transactions
+from quorate.transactions.node.coordinator.sagas import summary as sagas
 from tests.support.cluster.node.single_node import alone, running
 from tests.support.cluster.node.world import World
 from tests.support.paths import ROOT

@@ -27,9 +27,9 @@ from quorate.cluster.storage.metadata import FORMAT
 from quorate.cluster.storage.snapshots import SnapshotStore
 from quorate.protocols.core import Kind
 from quorate.transactions import Coordinator
-from quorate.transactions.administration import Administration
-from quorate.transactions.errors import Outcome
-from quorate.transactions.records import began_ms
+from quorate.transactions.model.administration import Administration
+from quorate.transactions.model.errors import Outcome
+from quorate.transactions.model.records import began_ms
 from tests.contracts.machine import image, restore
 from tests.support.cluster.node.single_node import alone, running
 from tests.support.cluster.storage.world import ManualLoop
@@ -173,7 +173,7 @@ async def test_released_transactions_continue_and_survive_the_upgrade(tmp_path: 
 async def test_a_directory_whose_coordinator_has_forgotten_a_mistyped_id_recovers_when_it_is_upgraded(
     tmp_path: Path, source: str, monkeypatch
 ) -> None:
-    monkeypatch.setattr("quorate.transactions.coordinator.groups.UNKNOWN_TIMEOUT_S", 0.2)
+    monkeypatch.setattr("quorate.transactions.node.groups.UNKNOWN_TIMEOUT_S", 0.2)
     fixture = f"format4/mistyped_id/{source}"
     assert began_ms(MISTYPED_ID) == replayed(tmp_path, fixture, "_transactions").inner.outcomes.forgotten_ms
     assert 1 == len(replayed(tmp_path, fixture, "default").inner.store.locks.branches)

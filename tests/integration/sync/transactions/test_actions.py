@@ -11,7 +11,7 @@ from sqlalchemy.orm import Session
 
 from quorate import BadRequest
 from quorate.sync.transactions import Coordinator, Outcome, Refused, RolledBack, branch_key
-from quorate.transactions.actions import actions
+from quorate.transactions.application.actions import actions
 from tests.support.sync.bank import KINDS, OPENING, Account, Stop, Store, add, only_with_all
 from tests.support.waiting import wait_until
 

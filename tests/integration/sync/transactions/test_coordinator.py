@@ -14,7 +14,7 @@ import quorate
 from quorate import BadRequest, Unavailable, sync
 from quorate.cluster.storage.errors import DirectoryInUse
 from quorate.sync.transactions import Closed, Coordinator, NoTransaction, Outcome, Refused, RolledBack
-from quorate.transactions.header import TransactionHeader
+from quorate.transactions.model.header import TransactionHeader
 from tests.support.sync.bank import Stop, Store, add
 from tests.support.waiting import wait_until
 

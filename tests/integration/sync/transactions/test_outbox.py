@@ -12,7 +12,7 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from quorate import BadRequest
 from quorate.sync.transactions import Coordinator, MessageRejected, OutboxMessage, Publisher
-from quorate.transactions.outbox import relay
+from quorate.transactions.application.outbox import relay
 from tests.support.databases import new_user
 from tests.support.sync.bank import KINDS, Stop, Store, add, only_with_all
 from tests.support.waiting import PATIENCE_S, wait_until

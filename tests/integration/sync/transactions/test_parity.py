@@ -7,7 +7,7 @@ import pytest
 from quorate import transactions
 from quorate.sync import transactions as sync_transactions
 from quorate.sync.transactions import Coordinator
-from quorate.transactions.header import TransactionHeader
+from quorate.transactions.model.header import TransactionHeader
 from tests.support.sync.bank import Store
 from tests.support.sync_parity import differences, handwritten, lost_arguments
 

@@ -11,7 +11,7 @@ from sqlalchemy import text
 from quorate.sync import BadRequest, Refused
 from quorate.sync.bridge.calls import run as run_on_bridge
 from quorate.sync.transactions import Closed, Coordinator, RolledBack, SagaRun, SagaStatus, StepFailed, UnknownRun, branch_key
-from quorate.transactions.sagas import runner
+from quorate.transactions.application.sagas import worker
 from tests.support.sync.bank import KINDS, OPENING, Store, add, only_with_all
 from tests.support.waiting import PATIENCE_S, wait_until
 
@@ -50,7 +50,7 @@ def test_waiting_runs_hold_nothing_and_continue_after_a_restart(coordinator: Coo
         assert ([], True, 80) == (inside, store.is_unlocked(), store.balances()[0])
         registry = coordinator._lifetime.coordinator._sagas
         logged = run_on_bridge(lambda: registry.log.get("shop/pay/a"))
-        assert (3, 700_000, 90_000, 1) == (logged.version, logged.timeout_ms, logged.retention_ms, registry.runner._concurrency)
+        assert (3, 700_000, 90_000, 1) == (logged.version, logged.timeout_ms, logged.retention_ms, registry.worker._concurrency)
         runs[1].cancel("unwanted")
         with pytest.raises(RolledBack, match="unwanted"):
             runs[1].result(timeout=PATIENCE_S)
@@ -130,7 +130,7 @@ def test_a_mistake_in_the_function_makes_its_run_stuck(coordinator: Coordinator)
             assert run.id in reach(run, "stuck").reason
 
 
-def test_misuse_is_refused_and_leaves_the_runner_alone(coordinator: Coordinator) -> None:
+def test_misuse_is_refused_and_leaves_the_worker_alone(coordinator: Coordinator) -> None:
     with pytest.raises(BadRequest, match="must be a plain function"):
         coordinator.saga("order", version=1)(coroutine_function)
     order = coordinator.saga("order", version=1)(lambda saga, count: count)
@@ -151,7 +151,7 @@ def test_misuse_is_refused_and_leaves_the_runner_alone(coordinator: Coordinator)
 
 
 def test_a_step_that_hangs_does_not_block_the_shutdown_and_is_repeated(coordinator: Coordinator, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(runner, "HANDOVER_S", 0.01)
+    monkeypatch.setattr(worker, "HANDOVER_S", 0.01)
     keys, seen, may_return = [], [], threading.Event()
 
     @coordinator.action
@@ -178,7 +178,7 @@ def test_a_step_that_hangs_does_not_block_the_shutdown_and_is_repeated(coordinat
 
 @pytest.mark.parametrize("store", KINDS, indirect=True)
 def test_a_cancel_handler_gets_a_result_that_only_the_database_has(coordinator: Coordinator, store: Store, monkeypatch) -> None:
-    monkeypatch.setattr("quorate.transactions.sagas.journal.Journal.queue", lambda *_: None)
+    monkeypatch.setattr("quorate.transactions.application.sagas.journal.Journal.queue", lambda *_: None)
 
     @coordinator.database("bank", store.url, mode="local").action
     def debit(session):
@@ -264,6 +264,6 @@ def test_a_step_that_always_hangs_leaves_few_threads_and_takes_one_slot(coordina
         try:
             order.start("hanging")
             wait_until(lambda: "too many threads hang" in caplog.text)
-            assert ("done", runner.ABANDONED_PER_RUN_MAX + 1) == (order.start("other").result(timeout=PATIENCE_S), len(calls))
+            assert ("done", worker.ABANDONED_PER_RUN_MAX + 1) == (order.start("other").result(timeout=PATIENCE_S), len(calls))
         finally:
             may_return.set()

@@ -16,12 +16,12 @@ from celery.exceptions import SoftTimeLimitExceeded
 
 from quorate import transactions
 from quorate.interruptions import _WatchedHandler
-from quorate.sync.bridge.calls import Call, Channel, call_in_thread, shared_channel
+from quorate.sync.bridge.calls import BridgedCall, Channel, call_in_thread, shared_channel
 from quorate.sync.bridge.runtime import current_runtime
 from quorate.sync.transactions import Coordinator, Outcome
-from quorate.transactions.client.branches import Branches
-from quorate.transactions.client.current import current
-from quorate.transactions.client.registrar import Registrar
+from quorate.transactions.application.core.branches import Branches
+from quorate.transactions.application.core.current import current
+from quorate.transactions.application.core.registrar import Registrar
 from tests.support.sync.bank import Store, add
 from tests.support.waiting import until, wait_until
 
@@ -312,10 +312,10 @@ def test_an_interrupted_thread_is_offered_no_function_however_long_it_is_desched
             raise errors.pop()
 
     runtime.prepare_call()
-    call = Call(runtime, roll_back)
+    call = BridgedCall(runtime, roll_back)
     loop = SimpleNamespace(call_soon_threadsafe=post_and_wait)
     call.runtime = SimpleNamespace(loop=loop, is_inherited=False, spawn=runtime.spawn)
     with pytest.raises(KeyboardInterrupt):
-        call.wait(Call.start_task, on_interrupt=lambda _: is_interrupted.set())
+        call.wait(BridgedCall.start_task, on_interrupt=lambda _: is_interrupted.set())
 
     wait_until(lambda: threads, "a worker thread runs the function")

@@ -15,8 +15,8 @@ import pytest
 
 from quorate.errors import BadRequest
 from quorate.transactions import Coordinator, Outcome, RolledBack, branch_key
-from quorate.transactions.actions import actions
-from quorate.transactions.actions.functions import THREAD_COUNT_MAX, Function
+from quorate.transactions.application.actions import actions
+from quorate.transactions.application.actions.functions import THREAD_COUNT_MAX, Function
 from tests.support.seeds import first_in_gate
 from tests.support.waiting import PATIENCE_S, until
 
@@ -152,7 +152,7 @@ async def test_only_a_running_thread_is_reported_as_overdue() -> None:
 
 FORKING = """
 import asyncio, os, signal
-from quorate.transactions.actions.functions import Function
+from quorate.transactions.application.actions.functions import Function
 
 function = Function(os.getpid, role="the step")
 asyncio.run(function())

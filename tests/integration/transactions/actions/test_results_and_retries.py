@@ -9,7 +9,7 @@ import pytest
 from quorate import BadRequest, Client, TooLarge, Unavailable
 from quorate.sync import transactions as sync
 from quorate.transactions import Coordinator, Outcome
-from quorate.transactions.actions.retries import RetryPolicy
+from quorate.transactions.application.actions.retries import RetryPolicy
 from tests.support.transactions.services import Stop, cluster, new_stock, only_connected, rolled_back, until_ended
 
 __all__ = ["cluster"]

@@ -9,7 +9,7 @@ import pytest
 from quorate.cluster.storage.errors import DirectoryInUse
 from quorate.errors import BadRequest
 from quorate.transactions import Coordinator
-from quorate.transactions.errors import RolledBack
+from quorate.transactions.model.errors import RolledBack
 
 
 async def test_a_truncated_id_is_not_reported_as_rolled_back(tmp_path: Path) -> None:

@@ -9,7 +9,7 @@ from sqlalchemy import insert
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from quorate.transactions import Closed, Coordinator, Database, Outcome, Refused, RolledBack, WriteOutsideAction, allow_writes
-from quorate.transactions.client.calls import invite
+from quorate.transactions.application.core.calls import invite
 from tests.support.databases import mariadb, postgresql
 from tests.support.sync.bank import Entry, Store, new_store, only_with_all
 

@@ -11,7 +11,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 
 from quorate.errors import BadRequest
 from quorate.transactions import Coordinator, Outcome, Refused, RolledBack, WriteOutsideAction, allow_writes, branch_key
-from quorate.transactions.sql.savepoints import SCOPES_MAX
+from quorate.transactions.application.sql.savepoints import SCOPES_MAX
 from tests.support.databases import mariadb, postgresql
 from tests.support.sync.bank import MODES, Account, Entry, Stop, only_with_all, store
 

@@ -15,7 +15,7 @@ from quorate.sync import transactions as sync
 from quorate.sync.bridge.calls import shared_channel
 from quorate.sync.transactions.transaction import transaction_block
 from quorate.transactions import Outcome
-from quorate.transactions.actions.actions import SagaStep
+from quorate.transactions.application.actions.actions import SagaStep
 from tests.support.transactions.services import Stop
 from tests.support.waiting import wait_until
 

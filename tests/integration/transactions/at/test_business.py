@@ -9,7 +9,7 @@ from sqlalchemy import text
 from sqlalchemy.exc import DBAPIError
 
 from quorate.errors import QuorateError
-from quorate.transactions.administration import Administration
+from quorate.transactions.model.administration import Administration
 from tests.support.transactions.at.shop import Shop, Stop, in_gate_on
 from tests.support.waiting import PATIENCE_S, until
 

@@ -9,8 +9,8 @@ import pytest
 
 from quorate.errors import QuorateError
 from quorate.transactions import Outcome, RolledBack
-from quorate.transactions.at.dialects.mariadb import MariaDBImageDialect
-from quorate.transactions.at.sql import SqlExecutor
+from quorate.transactions.application.at.dialects.mariadb import MariaDBImageDialect
+from quorate.transactions.application.at.sql import SqlExecutor
 from tests.support.databases import Server
 from tests.support.relay import Lost, Relay, relay
 from tests.support.transactions.at.shop import ALL, ITEM, ITEMS, START, Shop, Stop, in_gate_on, run

@@ -9,8 +9,8 @@ from sqlalchemy.exc import DBAPIError
 
 from quorate.errors import Refused
 from quorate.transactions import Database
-from quorate.transactions.records import row_key
-from quorate.transactions.resources import BranchId
+from quorate.transactions.model.records import row_key
+from quorate.transactions.model.resources import BranchId
 from tests.support.transactions.at.shop import ALL, ITEM, ITEMS, KINDS, SERVERS, START, WAITING, Shop, Stop, change, run
 from tests.support.waiting import PATIENCE_S, until
 

@@ -10,7 +10,7 @@ from sqlalchemy.exc import DBAPIError, OperationalError
 
 from quorate.errors import BadRequest
 from quorate.transactions import Outcome, detached
-from quorate.transactions.doctor import examine
+from quorate.transactions.application.doctor import examine
 from tests.support.databases import Server, as_administrator, new_user
 from tests.support.transactions.at.shop import ALL, ITEM, ITEMS, START, Shop, Stop, run
 from tests.support.waiting import PATIENCE_S, until

@@ -6,7 +6,7 @@ from contextvars import Context
 import pytest
 
 from quorate.transactions import Outcome
-from quorate.transactions.client.calls import request_header
+from quorate.transactions.application.core.calls import request_header
 from tests.support.seeds import first_in_gate
 from tests.support.transactions.at.shop import ALL, ITEM, ITEMS, START, Shop, Stop, in_gate_on, run
 from tests.support.waiting import PATIENCE_S, until

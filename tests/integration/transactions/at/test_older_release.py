@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from quorate.transactions.at import row_locks
-from quorate.transactions.records import unscoped
+from quorate.transactions.application.at import row_locks
+from quorate.transactions.model.records import unscoped
 from tests.support.databases import as_administrator
 from tests.support.transactions.at.shop import Shop, Stop, run
 

@@ -10,8 +10,8 @@ from sqlalchemy import Integer, column, delete, table
 from sqlalchemy.util import await_only
 
 from quorate.errors import Refused
-from quorate.transactions.at import recorder, row_locks
-from quorate.transactions.log import CoordinatorLog
+from quorate.transactions.application.at import recorder, row_locks
+from quorate.transactions.model.log import CoordinatorLog
 from tests.support.transactions.at.shop import Shop, Stop, change, in_gate_on, run
 from tests.support.waiting import PATIENCE_S
 

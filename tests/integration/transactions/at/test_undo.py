@@ -10,11 +10,11 @@ from sqlalchemy.exc import DBAPIError
 
 from quorate.errors import BadRequest, Refused
 from quorate.transactions import Outcome, RolledBack
-from quorate.transactions.administration import Administration
-from quorate.transactions.at.resource_manager import ATDatabase
-from quorate.transactions.at.undo_table import UndoTable
-from quorate.transactions.client.participants import Participants
-from quorate.transactions.errors import Closed
+from quorate.transactions.application.at.resource_manager import ATDatabase
+from quorate.transactions.application.at.undo_table import UndoTable
+from quorate.transactions.application.core.participants import Participants
+from quorate.transactions.model.administration import Administration
+from quorate.transactions.model.errors import Closed
 from tests.support.transactions.at.shop import ALL, ITEM, ITEMS, START, Shop, Stop, change, in_gate_on, run
 from tests.support.waiting import PATIENCE_S, until
 
@@ -142,7 +142,7 @@ async def test_a_row_that_others_have_changed_is_kept_and_parked_until_it_is_res
 
 @in_gate_on("sqlite")
 async def test_without_the_image_comparison_concurrent_changes_are_lost(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quorate.transactions.at.restoring.undo._changed_columns", lambda written, now: [])
+    monkeypatch.setattr("quorate.transactions.application.at.restoring.undo._changed_columns", lambda written, now: [])
     async with shop.tx:
         await undo_after_others(shop)
 

@@ -4,10 +4,10 @@ from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 
-from quorate.transactions.outbox.message import OutboxMessage
-from quorate.transactions.outbox.outbox import Outbox
-from quorate.transactions.outbox.relay import RelaySettings
-from quorate.transactions.sql.connections import Connections
+from quorate.transactions.application.outbox.message import OutboxMessage
+from quorate.transactions.application.outbox.outbox import Outbox
+from quorate.transactions.application.outbox.relay import RelaySettings
+from quorate.transactions.application.sql.connections import Connections
 from tests.support.waiting import until
 
 FAST = RelaySettings(attempts=3, lease_s=60, backoff_s_max=0.01)

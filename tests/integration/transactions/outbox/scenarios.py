@@ -7,9 +7,9 @@ from unittest.mock import patch
 
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
 
-from quorate.transactions.outbox.inbox import Inbox
-from quorate.transactions.outbox.store import OutboxStore, ReturnedMessage
-from quorate.transactions.sql.connections import Connections
+from quorate.transactions.application.outbox.inbox import Inbox
+from quorate.transactions.application.outbox.store import OutboxStore, ReturnedMessage
+from quorate.transactions.application.sql.connections import Connections
 from tests.integration.transactions.outbox.stores import LONG_S, bodies, message, new_store, send
 from tests.support.transactions.sql.lock_waits import has_lock_wait
 from tests.support.waiting import PATIENCE_S, until
@@ -29,7 +29,7 @@ async def overlapping_claims(shop: Connections, kind: type[OutboxStore]) -> list
 
     store = await new_store(shop, kind)
     await send(shop, store, message(1, key="one"), message(2, key="one"))
-    with patch("quorate.transactions.outbox.store.TRANSACTION_TIMEOUT_S", PATIENCE_S):
+    with patch("quorate.transactions.application.outbox.store.TRANSACTION_TIMEOUT_S", PATIENCE_S):
         async with asyncio.TaskGroup() as claims:
             first = claims.create_task(SlowToCommit(shop).claim(1, LONG_S))
             await has_claimed.wait()

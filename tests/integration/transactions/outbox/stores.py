@@ -2,9 +2,9 @@
 
 from sqlalchemy.ext.asyncio import AsyncSession
 
-from quorate.transactions.outbox.message import OutboxMessage, encode
-from quorate.transactions.outbox.store import ClaimedMessage, OutboxStore
-from quorate.transactions.sql.connections import Connections
+from quorate.transactions.application.outbox.message import OutboxMessage, encode
+from quorate.transactions.application.outbox.store import ClaimedMessage, OutboxStore
+from quorate.transactions.application.sql.connections import Connections
 
 LONG_S = 3_600.0
 """A lease or a delay that does not end during a test."""

@@ -4,9 +4,9 @@ import pytest
 from sqlalchemy import ColumnElement, false, true
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
 
-from quorate.transactions.outbox.inbox import Inbox
-from quorate.transactions.outbox.store import OutboxStore
-from quorate.transactions.sql.connections import Connections
+from quorate.transactions.application.outbox.inbox import Inbox
+from quorate.transactions.application.outbox.store import OutboxStore
+from quorate.transactions.application.sql.connections import Connections
 from tests.integration.transactions.outbox import scenarios
 
 on_sqlite = pytest.mark.parametrize("shop", ["sqlite-aiosqlite"], indirect=True)

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from quorate.errors import Refused
-from quorate.transactions.outbox.administration import OutboxAdministration
-from quorate.transactions.outbox.store import ReturnedMessage
-from quorate.transactions.sql.connections import Connections
+from quorate.transactions.application.outbox.administration import OutboxAdministration
+from quorate.transactions.application.outbox.store import ReturnedMessage
+from quorate.transactions.application.sql.connections import Connections
 from tests.integration.transactions.outbox.stores import LONG_S, bodies, message, new_store, send
 from tests.support.cli.command import Command, quorate
 

@@ -6,8 +6,8 @@ import pytest
 from sqlalchemy import text
 
 from quorate.transactions import MessageRejected
-from quorate.transactions.outbox.relay import BATCH_MAX, RelaySettings
-from quorate.transactions.sql.connections import Connections
+from quorate.transactions.application.outbox.relay import BATCH_MAX, RelaySettings
+from quorate.transactions.application.sql.connections import Connections
 from tests.integration.transactions.outbox.receivers import FAST, Receiver, relaying
 from tests.support.transactions.outbox.backlog import send, until_empty
 from tests.support.waiting import until

@@ -10,13 +10,13 @@ from sqlalchemy import func, insert, select
 from sqlalchemy.ext.asyncio import AsyncSession
 
 from quorate.clock import unix_ms
-from quorate.transactions.outbox.administration import OutboxAdministration
-from quorate.transactions.outbox.inbox import REMOVED_MAX, Inbox
-from quorate.transactions.outbox.relay import BATCH_MAX, IN_FLIGHT_MAX
-from quorate.transactions.outbox.store import ClaimOrder, OutboxStore, ReturnedMessage
-from quorate.transactions.outbox.tables import INBOX, OUTBOX
-from quorate.transactions.sql.connections import Connections
-from quorate.transactions.sql.database import SqlDatabase
+from quorate.transactions.application.outbox.administration import OutboxAdministration
+from quorate.transactions.application.outbox.inbox import REMOVED_MAX, Inbox
+from quorate.transactions.application.outbox.relay import BATCH_MAX, IN_FLIGHT_MAX
+from quorate.transactions.application.outbox.store import ClaimOrder, OutboxStore, ReturnedMessage
+from quorate.transactions.application.outbox.tables import INBOX, OUTBOX
+from quorate.transactions.application.sql.connections import Connections
+from quorate.transactions.application.sql.database import SqlDatabase
 from tests.contracts.resource_manager import COORDINATOR, new_branch
 from tests.integration.transactions.outbox.stores import LONG_S, message, new_store, send
 

@@ -10,13 +10,13 @@ from sqlalchemy.ext.asyncio import AsyncSession
 
 from quorate.errors import BadRequest
 from quorate.transactions import Coordinator, OutboxMessage
-from quorate.transactions.outbox.message import SIZE_MAX
-from quorate.transactions.outbox.notifications import listen
-from quorate.transactions.outbox.outbox import Outbox
-from quorate.transactions.outbox.relay import RelaySettings
-from quorate.transactions.outbox.store import OutboxStore
-from quorate.transactions.sql.connections import Connections
-from quorate.transactions.sql.database import SqlDatabase
+from quorate.transactions.application.outbox.message import SIZE_MAX
+from quorate.transactions.application.outbox.notifications import listen
+from quorate.transactions.application.outbox.outbox import Outbox
+from quorate.transactions.application.outbox.relay import RelaySettings
+from quorate.transactions.application.outbox.store import OutboxStore
+from quorate.transactions.application.sql.connections import Connections
+from quorate.transactions.application.sql.database import SqlDatabase
 from tests.contracts.resource_manager import COORDINATOR, new_branch
 from tests.support.waiting import PATIENCE_S
 

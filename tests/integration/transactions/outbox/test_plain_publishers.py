@@ -10,9 +10,9 @@ import pytest
 
 from quorate.errors import BadRequest
 from quorate.transactions import OutboxMessage, Publisher
-from quorate.transactions.outbox.outbox import Outbox
-from quorate.transactions.outbox.relay import RelaySettings
-from quorate.transactions.sql.connections import Connections
+from quorate.transactions.application.outbox.outbox import Outbox
+from quorate.transactions.application.outbox.relay import RelaySettings
+from quorate.transactions.application.sql.connections import Connections
 from tests.integration.transactions.outbox.receivers import FAST
 from tests.support.transactions.outbox.backlog import send, until_empty
 from tests.support.waiting import PATIENCE_S, until

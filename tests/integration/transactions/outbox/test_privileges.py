@@ -9,11 +9,11 @@ from sqlalchemy import make_url
 
 from quorate.clock import unix_ms
 from quorate.errors import BadRequest
-from quorate.transactions.outbox.administration import OutboxAdministration
-from quorate.transactions.outbox.inbox import Inbox
-from quorate.transactions.outbox.outbox import Outbox
-from quorate.transactions.outbox.store import OutboxStore, ReturnedMessage
-from quorate.transactions.sql.connections import Connections
+from quorate.transactions.application.outbox.administration import OutboxAdministration
+from quorate.transactions.application.outbox.inbox import Inbox
+from quorate.transactions.application.outbox.outbox import Outbox
+from quorate.transactions.application.outbox.store import OutboxStore, ReturnedMessage
+from quorate.transactions.application.sql.connections import Connections
 from tests.integration.transactions.outbox.receivers import FAST
 from tests.integration.transactions.outbox.stores import LONG_S, bodies
 from tests.support.databases import WITH_MYSQL, MySQL, Server, as_administrator

@@ -6,12 +6,12 @@ import pytest
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncSession
 
-from quorate.transactions.outbox.inbox import Inbox
-from quorate.transactions.outbox.message import OutboxMessage
-from quorate.transactions.outbox.outbox import Outbox
-from quorate.transactions.outbox.relay import IN_FLIGHT_MAX, PROBE_COUNT, RelaySettings
-from quorate.transactions.outbox.store import OutboxStore
-from quorate.transactions.sql.connections import Connections
+from quorate.transactions.application.outbox.inbox import Inbox
+from quorate.transactions.application.outbox.message import OutboxMessage
+from quorate.transactions.application.outbox.outbox import Outbox
+from quorate.transactions.application.outbox.relay import IN_FLIGHT_MAX, PROBE_COUNT, RelaySettings
+from quorate.transactions.application.outbox.store import OutboxStore
+from quorate.transactions.application.sql.connections import Connections
 from tests.integration.transactions.outbox import scenarios
 from tests.integration.transactions.outbox.receivers import FAST, Receiver, relaying
 from tests.support.transactions.outbox.backlog import backlog, send, until_empty

@@ -11,17 +11,17 @@ from sqlalchemy import select, update
 
 from quorate.errors import BadRequest, Overloaded, Unavailable
 from quorate.transactions import Coordinator, OutboxMessage, UnknownRun
-from quorate.transactions.coordinator.sagas import decisions
-from quorate.transactions.log import unfinished_upgrade
-from quorate.transactions.outbox import relay
-from quorate.transactions.outbox.administration import OutboxAdministration
-from quorate.transactions.outbox.message import SAGA_TOPICS, decode_headers
-from quorate.transactions.outbox.notifications import listen
-from quorate.transactions.outbox.store import OutboxStore
-from quorate.transactions.outbox.tables import OUTBOX
-from quorate.transactions.sagas.commands import WakeRuns
-from quorate.transactions.sagas.log import SagaLog
-from quorate.transactions.sql.connections import Connections
+from quorate.transactions.application.outbox import relay
+from quorate.transactions.application.outbox.administration import OutboxAdministration
+from quorate.transactions.application.outbox.message import SAGA_TOPICS, decode_headers
+from quorate.transactions.application.outbox.notifications import listen
+from quorate.transactions.application.outbox.store import OutboxStore
+from quorate.transactions.application.outbox.tables import OUTBOX
+from quorate.transactions.application.sql.connections import Connections
+from quorate.transactions.model.log import unfinished_upgrade
+from quorate.transactions.model.sagas.commands import WakeRuns
+from quorate.transactions.model.sagas.log import SagaLog
+from quorate.transactions.node.coordinator.sagas import decisions
 from tests.support.seeds import first_in_gate
 from tests.support.waiting import PATIENCE_S, until
 
@@ -388,7 +388,7 @@ async def test_a_timeout_waits_while_an_outbox_cannot_be_read(shop: Connections,
 
     application, signals = Application(shop, tmp_path), OutboxStore.signals
     monkeypatch.setattr(OutboxStore, "signals", fail_once)
-    monkeypatch.setattr("quorate.transactions.sagas.execution.UNREACHABLE_DELAY_S", 0.01)
+    monkeypatch.setattr("quorate.transactions.application.sagas.execution.UNREACHABLE_DELAY_S", 0.01)
     try:
         await time_out_without_a_worker(application, age_ms=60_000)
         application.coordinator._sagas.companions.clear()

@@ -7,10 +7,10 @@ from secrets import token_hex
 import pytest
 
 from quorate.errors import BadRequest
-from quorate.transactions.outbox.inbox import Inbox
-from quorate.transactions.outbox.message import OutboxMessage
-from quorate.transactions.outbox.store import OutboxStore
-from quorate.transactions.sql.connections import Connections
+from quorate.transactions.application.outbox.inbox import Inbox
+from quorate.transactions.application.outbox.message import OutboxMessage
+from quorate.transactions.application.outbox.store import OutboxStore
+from quorate.transactions.application.sql.connections import Connections
 from tests.support.databases import Server, as_administrator
 
 Use = Callable[[Connections], Awaitable[bool]]

@@ -9,10 +9,10 @@ from sqlalchemy import event, insert, select, text
 from sqlalchemy.ext.asyncio import AsyncSession
 
 from quorate.errors import BadRequest, Unavailable
-from quorate.transactions.outbox.message import JSON
-from quorate.transactions.outbox.store import EXAMINED_MAX, RETURNED_MAX, ClaimOrder, OutboxStore, ReturnedMessage
-from quorate.transactions.outbox.tables import DEAD_LETTERS, OUTBOX, now_ms
-from quorate.transactions.sql.connections import Connections
+from quorate.transactions.application.outbox.message import JSON
+from quorate.transactions.application.outbox.store import EXAMINED_MAX, RETURNED_MAX, ClaimOrder, OutboxStore, ReturnedMessage
+from quorate.transactions.application.outbox.tables import DEAD_LETTERS, OUTBOX, now_ms
+from quorate.transactions.application.sql.connections import Connections
 from tests.integration.transactions.outbox import scenarios
 from tests.integration.transactions.outbox.stores import LONG_S, bodies, message, new_store, send
 from tests.support.databases import Server

@@ -6,10 +6,10 @@ from random import Random
 import pytest
 
 from quorate.errors import Unavailable
-from quorate.transactions.outbox.message import OutboxMessage
-from quorate.transactions.outbox.outbox import Outbox
-from quorate.transactions.outbox.relay import FAILING_TOPICS_MAX, IN_FLIGHT_MAX, RelaySettings
-from quorate.transactions.sql.connections import Connections
+from quorate.transactions.application.outbox.message import OutboxMessage
+from quorate.transactions.application.outbox.outbox import Outbox
+from quorate.transactions.application.outbox.relay import FAILING_TOPICS_MAX, IN_FLIGHT_MAX, RelaySettings
+from quorate.transactions.application.sql.connections import Connections
 from tests.integration.transactions.outbox.receivers import FAST
 from tests.integration.transactions.outbox.stores import LONG_S, message, new_store, send
 from tests.support.transactions.outbox.backlog import until_empty

@@ -3,11 +3,11 @@
 import pytest
 from sqlalchemy import select
 
-from quorate.transactions.outbox import administration, store
-from quorate.transactions.outbox.administration import OutboxAdministration
-from quorate.transactions.outbox.store import OutboxStore, ReturnedMessage
-from quorate.transactions.outbox.tables import OUTBOX, now_ms
-from quorate.transactions.sql.connections import Connections
+from quorate.transactions.application.outbox import administration, store
+from quorate.transactions.application.outbox.administration import OutboxAdministration
+from quorate.transactions.application.outbox.store import OutboxStore, ReturnedMessage
+from quorate.transactions.application.outbox.tables import OUTBOX, now_ms
+from quorate.transactions.application.sql.connections import Connections
 from tests.integration.transactions.outbox.receivers import Receiver, relaying
 from tests.integration.transactions.outbox.stores import LONG_S, bodies, message, new_store, send
 

@@ -1,7 +1,7 @@
 """The audit of a chaos run finds the locks of a database."""
 
 from quorate.testkit.chaos.workloads.transactions.databases import DatabaseLedger
-from quorate.transactions.sql.database import SqlDatabase
+from quorate.transactions.application.sql.database import SqlDatabase
 from tests.support.databases import Server
 
 

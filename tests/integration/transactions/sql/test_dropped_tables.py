@@ -12,8 +12,8 @@ from quorate import Client, Lock, Refused, SqlBackend, clock
 from quorate.primitives.backends.sql.tables import COLUMNS
 from quorate.sql_tables import CONTENTS
 from quorate.transactions import Coordinator, Outcome, detached
-from quorate.transactions.administration import Administration
-from quorate.transactions.doctor import examine
+from quorate.transactions.application.doctor import examine
+from quorate.transactions.model.administration import Administration
 from tests.support.databases import new_user
 from tests.support.transactions.services import cluster, new_stock, sql, stock_of
 from tests.support.waiting import PATIENCE_S, until
@@ -101,7 +101,7 @@ async def test_a_rollback_is_mixed_only_if_its_undo_record_may_have_been_dropped
 async def test_the_tables_of_an_older_release_get_witnesses(cluster: Client, tmp_path: Path, host, caplog, monkeypatch) -> None:
     url = await new_stock(host, tmp_path, "shop")
     with monkeypatch.context() as older:
-        older.setattr("quorate.transactions.sql.witnesses.CONTENTS", {})
+        older.setattr("quorate.transactions.application.sql.witnesses.CONTENTS", {})
         await use_all_tables(cluster, url)
     await use_all_tables(cluster, url)
     await sql(url, *(f"DROP TABLE {table}" for table in CONTENTS))

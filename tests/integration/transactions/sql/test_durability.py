@@ -7,8 +7,8 @@ from sqlalchemy import event, text
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, create_async_engine
 
 from quorate.errors import BadRequest
-from quorate.transactions.outbox.store import OutboxStore
-from quorate.transactions.sql.connections import Connections
+from quorate.transactions.application.outbox.store import OutboxStore
+from quorate.transactions.application.sql.connections import Connections
 from tests.support.transactions.sql.ledger import Ledger, on, spend
 
 REQUIRE_LEVEL = """

@@ -12,11 +12,11 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from quorate.backoff import Backoff
 from quorate.transactions import Coordinator, Refused, RolledBack, detached
-from quorate.transactions.records import GROUP, began_ms
-from quorate.transactions.resources import BranchId, Operation
-from quorate.transactions.sagas.commands import Intervention
-from quorate.transactions.sagas.values import decode, encode
-from quorate.transactions.sql.database import SqlDatabase
+from quorate.transactions.application.sagas.values import decode, encode
+from quorate.transactions.application.sql.database import SqlDatabase
+from quorate.transactions.model.records import GROUP, began_ms
+from quorate.transactions.model.resources import BranchId, Operation
+from quorate.transactions.model.sagas.commands import Intervention
 from tests.contracts.resource_manager import COORDINATOR
 from tests.support.databases import new_user
 from tests.support.seeds import first_in_gate
@@ -165,7 +165,7 @@ async def test_a_violated_constraint_rolls_the_run_back_without_a_refund(ledger,
 @pytest.mark.full
 @on(["postgresql", "sqlite", *SERVERS[1:]])
 async def test_the_faults_of_a_release_are_retried_instead_of_cancelling_the_run(ledger, monkeypatch):
-    monkeypatch.setattr("quorate.transactions.sagas.attempts.DATABASE_BACKOFF_S", Backoff(0.001, 0.001))
+    monkeypatch.setattr("quorate.transactions.application.sagas.attempts.DATABASE_BACKOFF_S", Backoff(0.001, 0.001))
 
     async def work(session):
         await spend(session)
@@ -202,8 +202,8 @@ async def test_a_mistake_commits_nothing_and_its_run_holds_back_the_cleanup_of_o
 
 @on(["sqlite", *SERVERS[:2]])
 async def test_a_long_run_keeps_its_own_rows_but_does_not_stop_the_cleanup(ledger, monkeypatch):
-    monkeypatch.setattr("quorate.transactions.sql.tables.REMOVED_MAX", 1)
-    monkeypatch.setattr("quorate.transactions.sql.database.REMOVED_MAX", 1)
+    monkeypatch.setattr("quorate.transactions.application.sql.tables.REMOVED_MAX", 1)
+    monkeypatch.setattr("quorate.transactions.application.sql.database.REMOVED_MAX", 1)
     async with (bank := Bank(ledger, lambda session: asyncio.sleep(0, "paid"))).started() as run:
         await run.result()
         gid, database = (await run.status()).gid, bank.coordinator._participants.resources["bank"]

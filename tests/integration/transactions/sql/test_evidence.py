@@ -10,12 +10,12 @@ from sqlalchemy import create_engine, make_url, text
 from sqlalchemy.exc import DBAPIError
 
 from quorate.errors import QuorateError
-from quorate.transactions.at.resource_manager import ATDatabase
-from quorate.transactions.doctor import _database_that_committed
-from quorate.transactions.resources import Operation
-from quorate.transactions.sql.connections import Connections
-from quorate.transactions.sql.database import SqlDatabase
-from quorate.transactions.sql.tables import Mark
+from quorate.transactions.application.at.resource_manager import ATDatabase
+from quorate.transactions.application.doctor import _database_that_committed
+from quorate.transactions.application.sql.connections import Connections
+from quorate.transactions.application.sql.database import SqlDatabase
+from quorate.transactions.application.sql.tables import Mark
+from quorate.transactions.model.resources import Operation
 from tests.contracts.resource_manager import COORDINATOR, new_branch
 from tests.support.databases import MariaDB, new_user, running
 from tests.support.transactions.sql.ledger import SPEND, Ledger, new_ledger, spend

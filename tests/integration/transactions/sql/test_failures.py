@@ -12,7 +12,7 @@ from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncSession
 
 from quorate.errors import QuorateError, Refused, Unavailable
-from quorate.transactions.resources import BranchId, BranchResult, Operation
+from quorate.transactions.model.resources import BranchId, BranchResult, Operation
 from tests.contracts.resource_manager import COORDINATOR, new_branch, waiting
 from tests.support.databases import KINDS, MySQL, Server, running
 from tests.support.relay import Lost, Relay, relay
@@ -23,8 +23,8 @@ from tests.support.waiting import PATIENCE_S
 PROCESS = """
 import asyncio, json, sys
 from sqlalchemy import text
-from quorate.transactions.sql.database import SqlDatabase
-from quorate.transactions.resources import BranchId
+from quorate.transactions.application.sql.database import SqlDatabase
+from quorate.transactions.model.resources import BranchId
 
 async def main(url, coordinator, prepares, *branch):
     database = SqlDatabase("bank", url)
@@ -102,7 +102,7 @@ async def test_another_process_finishes_the_prepared_branch_of_a_paused_process(
 
 
 async def test_only_the_connection_that_prepared_is_closed(mariadb: Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quorate.transactions.sql.branch.CONNECTION_HOLD_S", 10 * PATIENCE_S)
+    monkeypatch.setattr("quorate.transactions.application.sql.branch.CONNECTION_HOLD_S", 10 * PATIENCE_S)
     account = Account(mariadb.url(await mariadb.new_database(), "asyncmy"))
     await account.create()
     first, second, branch = await account.manager(), await account.manager(), new_branch()
@@ -164,7 +164,7 @@ async def test_a_decision_is_applied_though_a_connection_is_lost(lossy: tuple[Ac
 @pytest.fixture
 def gives_up_soon(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shortens the wait for a server that will never answer."""
-    monkeypatch.setattr("quorate.transactions.sql.open_transaction.RESPONSE_TIMEOUT_S", 0.1)
+    monkeypatch.setattr("quorate.transactions.application.sql.open_transaction.RESPONSE_TIMEOUT_S", 0.1)
 
 
 @pytest.mark.usefixtures("gives_up_soon")

@@ -9,8 +9,8 @@ from sqlalchemy import create_engine, event, text
 from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import Session
 
-from quorate.transactions.sql import asyncpg_internals, sqlalchemy_internals as internals
-from quorate.transactions.sql.cursors import BufferedCursor
+from quorate.transactions.application.sql import asyncpg_internals, sqlalchemy_internals as internals
+from quorate.transactions.application.sql.cursors import BufferedCursor
 from tests.support.databases import Server
 
 
@@ -78,7 +78,7 @@ async def test_asyncpg_opens_a_cursor_only_inside_a_transaction(postgresql: Serv
 @pytest.mark.parametrize(("first", "expected"), [("import psycopg", "True"), ("pass", "False")])
 def test_psycopg_waits_in_c_if_it_is_imported_before_gevent_patches(first: str, expected: str) -> None:
     program = f"""{first}; from gevent import monkey; monkey.patch_all()
-from quorate.transactions.sql.psycopg_internals import waits_in_c
+from quorate.transactions.application.sql.psycopg_internals import waits_in_c
 print(waits_in_c())"""
 
     assert expected == subprocess.check_output([sys.executable, "-c", program], text=True).strip()

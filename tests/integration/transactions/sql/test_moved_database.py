@@ -10,10 +10,10 @@ from sqlalchemy import text
 
 from quorate import Client
 from quorate.transactions import Coordinator, Outcome
-from quorate.transactions.administration import Administration
-from quorate.transactions.client import recovery
-from quorate.transactions.client.worker import Worker
-from quorate.transactions.log import CoordinatorLog
+from quorate.transactions.application.core import recovery
+from quorate.transactions.application.core.worker import Worker
+from quorate.transactions.model.administration import Administration
+from quorate.transactions.model.log import CoordinatorLog
 from tests.support.transactions.services import cluster, new_stock, only_connected, stock_of, until_ended
 from tests.support.waiting import PATIENCE_S, until
 

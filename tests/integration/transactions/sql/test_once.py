@@ -10,8 +10,8 @@ from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import AsyncSession
 
 from quorate.errors import BadRequest, Refused
-from quorate.transactions.resources import BranchId, Operation
-from quorate.transactions.sql.database import SqlDatabase
+from quorate.transactions.application.sql.database import SqlDatabase
+from quorate.transactions.model.resources import BranchId, Operation
 from tests.contracts.resource_manager import new_branch
 from tests.support.databases import DRIVERS_WITH_MYSQL
 from tests.support.transactions.sql.account import Account, add, new_account

@@ -13,10 +13,10 @@ from quorate.clock import unix_ms
 from quorate.cluster.local.ports import free_ports
 from quorate.errors import BadRequest, QuorateError, Unavailable
 from quorate.transactions import Coordinator
-from quorate.transactions.coordinator.decisions import TIMEOUT_MS_MAX
-from quorate.transactions.records import ROW_RETENTION_MS
-from quorate.transactions.resources import BranchResult, Operation
-from quorate.transactions.sql.database import SqlDatabase
+from quorate.transactions.application.sql.database import SqlDatabase
+from quorate.transactions.model.records import ROW_RETENTION_MS
+from quorate.transactions.model.resources import BranchResult, Operation
+from quorate.transactions.node.coordinator.decisions import TIMEOUT_MS_MAX
 from tests.contracts.resource_manager import COORDINATOR, new_branch
 from tests.support.databases import PostgreSQL, Server, running
 from tests.support.transactions.sql.account import Account, new_account

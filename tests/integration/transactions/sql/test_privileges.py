@@ -7,7 +7,7 @@ from sqlalchemy import event, make_url, text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from quorate.errors import BadRequest
-from quorate.transactions.sql.database import SqlDatabase
+from quorate.transactions.application.sql.database import SqlDatabase
 from tests.contracts.resource_manager import COORDINATOR
 from tests.support.databases import MariaDB, new_user, running
 from tests.support.transactions.sql.ledger import Application, Ledger, on, spend

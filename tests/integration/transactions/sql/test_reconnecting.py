@@ -4,7 +4,7 @@ import pytest
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncConnection
 
-from quorate.transactions.sql.connections import Connections
+from quorate.transactions.application.sql.connections import Connections
 from tests.support.transactions.sql.ledger import SPEND, Ledger
 
 

@@ -10,7 +10,7 @@ import aiosqlite
 import pytest
 from sqlalchemy import event, text
 
-from quorate.transactions.sql.connections import Connections
+from quorate.transactions.application.sql.connections import Connections
 
 
 async def test_a_cancellation_does_not_interrupt_the_reset_of_a_connection(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from quorate.errors import BadRequest
-from quorate.transactions.resources import Operation
+from quorate.transactions.model.resources import Operation
 from tests.contracts.resource_manager import new_branch
 from tests.support.transactions.sql.account import Account, add
 

@@ -10,8 +10,8 @@ from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 
 from quorate.transactions import Coordinator
-from quorate.transactions.at.resource_manager import ATDatabase
-from quorate.transactions.resources import BranchId
+from quorate.transactions.application.at.resource_manager import ATDatabase
+from quorate.transactions.model.resources import BranchId
 from tests.support.databases import Server
 from tests.support.relay import Relay, relay
 from tests.support.transactions.at.shop import ITEM, ITEMS, Shop, run

@@ -8,8 +8,8 @@ from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from quorate.errors import BadRequest, QuorateError, Refused
-from quorate.transactions.resources import BranchResult
-from quorate.transactions.sql.database import SqlDatabase
+from quorate.transactions.application.sql.database import SqlDatabase
+from quorate.transactions.model.resources import BranchResult
 from tests.contracts.resource_manager import COORDINATOR, new_branch, waiting
 from tests.support.transactions.sql.account import Account, add
 from tests.support.waiting import PATIENCE_S

@@ -8,8 +8,8 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from quorate.errors import Refused, Unavailable
 from quorate.sql_engines import root
 from quorate.transactions import allow_writes
-from quorate.transactions.at.dialects.mariadb import MariaDBImageDialect
-from quorate.transactions.sql.connections import Connections
+from quorate.transactions.application.at.dialects.mariadb import MariaDBImageDialect
+from quorate.transactions.application.sql.connections import Connections
 from tests.support.transactions.sql.ledger import Ledger, on, spend
 
 

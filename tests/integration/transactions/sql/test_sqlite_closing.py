@@ -3,7 +3,7 @@
 import asyncio
 
 from quorate.transactions import Coordinator
-from quorate.transactions.sql.open_transaction import discard
+from quorate.transactions.application.sql.open_transaction import discard
 from tests.support.waiting import PATIENCE_S
 
 

@@ -10,7 +10,7 @@ from sqlalchemy.exc import OperationalError
 from sqlalchemy.ext.asyncio import AsyncScalarResult
 
 from quorate.transactions import Coordinator, Refused
-from quorate.transactions.sql import sqlite_streams
+from quorate.transactions.application.sql import sqlite_streams
 
 
 async def unfinished_stream(folder: Path, *, mode: str = "local", ending: str = "commit", column: str = "n") -> AsyncScalarResult[int]:

@@ -4,7 +4,7 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from quorate.transactions.sql.database import SqlDatabase
+from quorate.transactions.application.sql.database import SqlDatabase
 from tests.contracts.resource_manager import COORDINATOR
 from tests.support.databases import as_administrator
 

@@ -6,7 +6,7 @@ import pytest
 
 from quorate.cluster.local.ports import free_ports
 from quorate.errors import Unavailable
-from quorate.transactions.sql.connections import Connections
+from quorate.transactions.application.sql.connections import Connections
 from tests.support.cli.command import Command, quorate
 from tests.support.databases import Server
 

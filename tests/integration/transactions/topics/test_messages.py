@@ -13,8 +13,8 @@ from sqlalchemy.exc import OperationalError
 from quorate.cli.transactions import messages as commands
 from quorate.errors import BadRequest, Unavailable
 from quorate.transactions import Coordinator, Outcome, RolledBack
-from quorate.transactions.topics.client.administration import TopicsAdministration
-from quorate.transactions.topics.operations import Send
+from quorate.transactions.application.topics.administration import TopicsAdministration
+from quorate.transactions.model.topics.operations import Send
 from tests.support.seeds import first_in_gate
 from tests.support.transactions.topics.shop import Shop
 from tests.support.waiting import PATIENCE_S

@@ -4,8 +4,8 @@ from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncSession
 
 from quorate.sql_routing import ON_PRIMARY
-from quorate.transactions.outbox.outbox import Outbox
-from quorate.transactions.sql.connections import Connections
+from quorate.transactions.application.outbox.outbox import Outbox
+from quorate.transactions.application.sql.connections import Connections
 from tests.support.waiting import until
 
 

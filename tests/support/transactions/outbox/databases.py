@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from quorate.transactions.sql.connections import Connections
+from quorate.transactions.application.sql.connections import Connections
 from tests.support.databases import DRIVERS_WITH_MYSQL, Server
 
 

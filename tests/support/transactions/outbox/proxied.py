@@ -6,16 +6,18 @@ import pytest
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from quorate.transactions import Outbox, OutboxMessage
-from quorate.transactions.outbox.inbox import Inbox
-from quorate.transactions.outbox.relay import RelaySettings
-from quorate.transactions.sql.connections import Connections
+from quorate.transactions.application.outbox.inbox import Inbox
+from quorate.transactions.application.outbox.relay import RelaySettings
+from quorate.transactions.application.sql.connections import Connections
 from tests.support.transactions.outbox.backlog import send, until_empty
 
 
 async def assert_relayed_on_notification(database: str | AsyncEngine, monkeypatch: pytest.MonkeyPatch) -> None:
     """Asserts that a relay is woken for each message of another process, and that the inbox lets each one be handled once."""
-    monkeypatch.setattr("quorate.transactions.outbox.relay.POLL_INTERVAL_S", 3_600)  # Only being woken makes the relay look.
-    monkeypatch.setattr("quorate.transactions.outbox.notifications.RECONNECT_DELAY_S", 3_600)  # A listener's error is permanent.
+    monkeypatch.setattr("quorate.transactions.application.outbox.relay.POLL_INTERVAL_S", 3_600)  # Only being woken makes the relay look.
+    monkeypatch.setattr(
+        "quorate.transactions.application.outbox.notifications.RECONNECT_DELAY_S", 3_600
+    )  # A listener's error is permanent.
     relaying, billed = Connections("bank", database), []
     sending, inbox = Connections("bank", relaying.engine.url), Inbox(relaying)
 

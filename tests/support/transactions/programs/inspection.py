@@ -10,8 +10,8 @@ from typing import Protocol
 
 from quorate import Client, KeyLocked
 from quorate.transactions import Coordinator
-from quorate.transactions.administration import Administration
-from quorate.transactions.topics.client.administration import TopicsAdministration
+from quorate.transactions.application.topics.administration import TopicsAdministration
+from quorate.transactions.model.administration import Administration
 from tests.support.transactions.programs.journal import WORLD, Event, Evidence, What
 from tests.support.transactions.programs.syntax import IDS_MAX, MODES, Kind, Node
 

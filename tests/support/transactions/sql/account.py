@@ -7,8 +7,8 @@ from sqlalchemy import text
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
-from quorate.transactions.resources import Work
-from quorate.transactions.sql.database import Mode, SqlDatabase
+from quorate.transactions.application.sql.database import Mode, SqlDatabase
+from quorate.transactions.model.resources import Work
 from tests.contracts.resource_manager import COORDINATOR
 from tests.support.databases import Server
 from tests.support.relay import readable

@@ -3,8 +3,8 @@
 from msgpack import packb, unpackb
 
 from quorate.protocols.core import Entry, Kind
-from quorate.transactions.encoding import stamped
-from quorate.transactions.topics.broker.machine import TopicsMachine
+from quorate.transactions.model.encoding import stamped
+from quorate.transactions.node.broker.machine import TopicsMachine
 
 NOW_MS = 1_700_000_000_000
 TOPIC, GROUP = "orders", "billing"

@@ -6,8 +6,10 @@ from random import Random
 import pytest
 from msgpack import packb
 
-from quorate.transactions.topics.broker import delivery as delivering
-from quorate.transactions.topics.broker.delivery import (
+from quorate.transactions.model.topics.operations import Operation
+from quorate.transactions.model.topics.records import FAILURES_MAX, GONE, HeldMessages, Message
+from quorate.transactions.node.broker import delivery as delivering
+from quorate.transactions.node.broker.delivery import (
     HEARTBEAT_TIMEOUT_MS,
     RECONNECT_TIMEOUT_MS,
     SCAN_INTERVAL_MS,
@@ -16,8 +18,6 @@ from quorate.transactions.topics.broker.delivery import (
     Feed,
     Process,
 )
-from quorate.transactions.topics.operations import Operation
-from quorate.transactions.topics.records import FAILURES_MAX, GONE, HeldMessages, Message
 from tests.support.transactions.topics.topic_log import GROUP, TOPIC, Log, gid, row
 
 SEEDS = range(100)

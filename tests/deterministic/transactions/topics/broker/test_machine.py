@@ -8,14 +8,14 @@ from random import Random
 import pytest
 from msgpack import packb
 
-from quorate.transactions.coordinator.log_clock import TICK_INTERVAL_MS
-from quorate.transactions.coordinator.outcomes import RETENTION_MS
-from quorate.transactions.encoding import ResultTag
-from quorate.transactions.records import State
-from quorate.transactions.topics.broker.machine import BYTES_MAX, TopicsMachine
-from quorate.transactions.topics.broker.topic import Topic
-from quorate.transactions.topics.operations import Operation, Query
-from quorate.transactions.topics.records import BODY_BYTES_MAX, FAILURES_MAX, HeldMessages
+from quorate.transactions.model.encoding import ResultTag
+from quorate.transactions.model.records import State
+from quorate.transactions.model.topics.operations import Operation, Query
+from quorate.transactions.model.topics.records import BODY_BYTES_MAX, FAILURES_MAX, HeldMessages
+from quorate.transactions.node.broker.machine import BYTES_MAX, TopicsMachine
+from quorate.transactions.node.broker.topic import Topic
+from quorate.transactions.node.coordinator.log_clock import TICK_INTERVAL_MS
+from quorate.transactions.node.coordinator.outcomes import RETENTION_MS
 from tests.support.transactions.topics.topic_log import GROUP, NOW_MS, TOPIC, Log, gid, row
 
 SEEDS = range(100)

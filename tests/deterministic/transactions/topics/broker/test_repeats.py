@@ -4,9 +4,9 @@ import pytest
 from msgpack import packb, unpackb
 
 from quorate.steps import run_at_once
-from quorate.transactions.topics.broker.machine import CLOCK_VERSION, ID_RETENTION_MS
-from quorate.transactions.topics.operations import Decide, Hold, Publish, Send
-from quorate.transactions.topics.records import with_trace
+from quorate.transactions.model.topics.operations import Decide, Hold, Publish, Send
+from quorate.transactions.model.topics.records import with_trace
+from quorate.transactions.node.broker.machine import CLOCK_VERSION, ID_RETENTION_MS
 from tests.support.transactions.topics.topic_log import TOPIC, Log, gid, row
 
 OPERATIONS = [Send, lambda rows: Publish(gid(1), rows), lambda rows: Hold(gid(1), "worker", "", 1000, rows)]

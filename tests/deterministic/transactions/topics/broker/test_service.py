@@ -12,9 +12,9 @@ from msgpack import packb
 from quorate.cluster.node.services import HostingNode, NoSettings
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.wire.rpc import ServerConnection
-from quorate.transactions.topics.broker.delivery import FIRST_CHECK_AFTER_MS, HEARTBEAT_TIMEOUT_MS
-from quorate.transactions.topics.broker.service import GROUP as TOPICS, TopicsService
-from quorate.transactions.topics.operations import Operation
+from quorate.transactions.model.topics.operations import Operation
+from quorate.transactions.node.broker.delivery import FIRST_CHECK_AFTER_MS, HEARTBEAT_TIMEOUT_MS
+from quorate.transactions.node.broker.service import GROUP as TOPICS, TopicsService
 from tests.support.transactions.topics.topic_log import GROUP, TOPIC, Log, gid, row
 
 

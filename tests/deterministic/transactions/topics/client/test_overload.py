@@ -8,8 +8,8 @@ import pytest
 from quorate.cluster.client import Client
 from quorate.errors import Unavailable, Uncertain
 from quorate.testkit.node_simulator.cluster import quiet_cluster
-from quorate.transactions.api.coordinator_client import Coordinator
-from quorate.transactions.topics.client.topics import CALL_TIMEOUT_S, Topics
+from quorate.transactions.application.api.coordinator import Coordinator
+from quorate.transactions.application.topics.topics import CALL_TIMEOUT_S, Topics
 from tests.support.transactions.simulated_consumer import simulate
 
 

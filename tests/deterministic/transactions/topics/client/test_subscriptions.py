@@ -8,7 +8,7 @@ import pytest
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import quiet_cluster
 from quorate.testkit.node_simulator.settings import RunSettings
-from quorate.transactions.api.coordinator_client import Coordinator
+from quorate.transactions.application.api.coordinator import Coordinator
 
 
 @pytest.mark.parametrize("acknowledges", [False, True])

@@ -10,9 +10,9 @@ from msgpack import packb, unpackb
 from quorate.cluster.client import Client
 from quorate.errors import BadRequest, QuorateError, Unavailable
 from quorate.protocols.shared.sessions import Status
-from quorate.transactions.encoding import ResultTag
-from quorate.transactions.topics.client.topics import COMMAND_BYTES, COMMANDS_MAX, ConsumerLoop, TopicMessage, Topics
-from quorate.transactions.topics.operations import Join, Operation, Send
+from quorate.transactions.application.topics.topics import COMMAND_BYTES, COMMANDS_MAX, ConsumerLoop, TopicMessage, Topics
+from quorate.transactions.model.encoding import ResultTag
+from quorate.transactions.model.topics.operations import Join, Operation, Send
 from tests.support.waiting import until
 
 

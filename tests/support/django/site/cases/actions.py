@@ -18,8 +18,8 @@ from quorate.django.actions import _Phase, _run_phase
 from quorate.sync import BadRequest, Refused
 from quorate.sync.bridge.calls import run
 from quorate.sync.transactions import NoTransaction, Outcome, RolledBack
-from quorate.transactions.records import Branch, Mode
-from quorate.transactions.resources import BranchId, Operation
+from quorate.transactions.model.records import Branch, Mode
+from quorate.transactions.model.resources import BranchId, Operation
 
 
 def fail() -> None:

@@ -14,7 +14,7 @@ from quorate import BadRequest
 from quorate.django import is_first_delivery, outbox, run_worker
 from quorate.django.messages import relays
 from quorate.django.threads import close_idle_connections
-from quorate.transactions.outbox import relay
+from quorate.transactions.application.outbox import relay
 from tests.support.waiting import PATIENCE_S, wait_until
 
 IS_IN_MEMORY = connection.vendor == "sqlite" and not connection.settings_dict["TEST"]["NAME"]

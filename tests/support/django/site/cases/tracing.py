@@ -8,7 +8,7 @@ from opentelemetry import baggage
 from shop.actions import hooks, reserve
 
 from quorate.django import TransactionMiddleware, coordinator, outbox
-from quorate.transactions.header import HEADER
+from quorate.transactions.model.header import HEADER
 from tests.support.tracing import recording
 
 

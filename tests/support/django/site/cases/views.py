@@ -12,9 +12,9 @@ from cases.actions import ActionCase, fail
 from quorate.django import coordinator
 from quorate.sync.bridge.calls import run
 from quorate.sync.transactions import RolledBack
-from quorate.transactions.client.calls import record_vote, request_header
-from quorate.transactions.client.current import current
-from quorate.transactions.header import HEADER
+from quorate.transactions.application.core.calls import record_vote, request_header
+from quorate.transactions.application.core.current import current
+from quorate.transactions.model.header import HEADER
 from tests.support.waiting import wait_until
 
 

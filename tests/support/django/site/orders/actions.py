@@ -40,7 +40,7 @@ def seating(saga) -> None:
 @coordinator.action
 def outlast_the_worker() -> None:
     Path("begun").touch()
-    wait_until(lambda: not lifetime.coordinator._sagas.runner._concurrency, "the worker is stopping")
+    wait_until(lambda: not lifetime.coordinator._sagas.worker._concurrency, "the worker is stopping")
     record("slow", "step")
 
 

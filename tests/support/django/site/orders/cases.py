@@ -111,7 +111,7 @@ class Runs(ClusterMixin, TransactionTestCase):
         assert ("stuck", True) == (run.status().state, "will not call it again" in run.status().reason)
 
     def test_a_cancel_handler_gets_a_result_that_only_the_database_has(self):
-        with mock.patch("quorate.transactions.sagas.journal.Journal.queue"):
+        with mock.patch("quorate.transactions.application.sagas.journal.Journal.queue"):
             seating.start("a")
             self.quorate_cluster.wait_for_sagas()
         assert ["free 12A"] == entries()

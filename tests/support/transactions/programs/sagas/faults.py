@@ -5,7 +5,7 @@ from contextvars import Context
 from typing import TYPE_CHECKING
 
 from quorate.testkit.node_simulator.host import Host
-from quorate.transactions.records import GROUP
+from quorate.transactions.model.records import GROUP
 from tests.support.transactions.programs.sagas.application import Member
 from tests.support.transactions.programs.sagas.history import Disturbance
 from tests.support.transactions.programs.sagas.syntax import SHUTDOWN_TIMEOUT_S, Fault, FaultKind
@@ -72,7 +72,7 @@ class Nemesis:
         member.process.resume()
 
     async def _replace(self, member: Member) -> None:
-        self._world.add_runner()
+        self._world.add_worker()
         await asyncio.sleep(SHUTDOWN_TIMEOUT_S - 0.001)
         from_s = self._cluster.loop.time()
         if member.process.alive and member.is_serving:  # Its steps are about to be interrupted, which is as bad as a kill.

@@ -4,7 +4,7 @@
   Calls can be slow, fail, exit, time out or refuse.
 - Mistakes: a missing `await`, an argument of a wrong type, a swallowed error, and a repeated start with other arguments.
 - Outside events: signals, cancellations, repeated and interrupted starts, deadlines, and an operator who retries or resolves stuck runs.
-- Faults: A runner is killed, paused, shut down or disconnected from its database. The leader or the whole cluster is killed.
+- Faults: A worker is killed, paused, shut down or disconnected from its database. The leader or the whole cluster is killed.
 """
 
 from collections.abc import Iterator

@@ -11,7 +11,7 @@ from math import inf
 from typing import NamedTuple
 
 from quorate.testkit.engine_simulator.world.clock import DRIFT_MAX_PPM
-from quorate.transactions.errors import Outcome
+from quorate.transactions.model.errors import Outcome
 from tests.support.transactions.programs.history import Violation
 from tests.support.transactions.programs.sagas.history import ERRORS, FAILED, REFUSED, SLACK_S, TIMED_OUT, Event, History, What
 from tests.support.transactions.programs.sagas.syntax import (
@@ -32,7 +32,7 @@ DRIFT, ROUNDING_S = DRIFT_MAX_PPM / 1e6, 0.002
 REVOKED_S = 30.0
 """How long the step of a cancelled run may continue."""
 FORGIVEN_COUNT = 3
-"""The number of lost runners in a row that use up no attempts, because another run may have killed them."""
+"""The number of lost workers in a row that use up no attempts, because another run may have killed them."""
 LATE_CHECK_S = 6.0
 """The time within which a process notices that its late step has been compensated. Only that process knows of the step."""
 
@@ -48,7 +48,7 @@ class Rule(Enum):
     OUTCOME = "the outcome is wrong"
     SIGNAL = "a wait does not have one winner"
     TIMER = "a timer or a wakeup is early or late"
-    OVERTAKEN = "the step of a live runner is restarted, interrupted or compensated"
+    OVERTAKEN = "the step of a live worker is restarted, interrupted or compensated"
     ATTEMPTS = "a step exceeds its attempts"
     MISTAKE = "a run continues after a mistake"
     REPEAT = "a different start is taken for a repeat, or a repeat is refused"
@@ -139,7 +139,7 @@ class RunModel:
         return call.process not in self._history.losses(call.from_s, max(call.from_s, until_s))
 
     def _is_superseded(self, id: int, call: Call, by_s: float) -> bool:
-        """Returns True if a runner that was presumed dead has finished the step, so that the runner of this call is fenced."""
+        """Returns True if a worker that was presumed dead has finished the step, so that the worker of this call is fenced."""
         others = (each for each in self._calls(id) if each.ending is Ending.RETURNS and each.value != call.value)
         return any(each.until_s <= by_s and not self._is_live(each, by_s) for each in others)
 
@@ -219,7 +219,7 @@ class RunModel:
             yield Rule.TIMER, "the result is reported late"
 
     def _may_fail(self, visit: Visit) -> bool:
-        """Returns True if an action may have failed for good. A lost runner can use up an attempt without making the call."""
+        """Returns True if an action may have failed for good. A lost worker can use up an attempt without making the call."""
         operation, calls = visit.operation, self._calls(visit.operation.id)
         lost_count = len(self._history.losses(visit.reached_s, inf))
         is_in_doubt = operation.kind in DATABASE or (operation.kind in EXTERNAL and len(calls) + lost_count > 1)
@@ -372,6 +372,6 @@ class RunModel:
         history, woken_s = self._history, self._first_s(visit.operation.id, What.SAW)
         logged_s = history.latest_s(visit.reached_s)
         due_s = min([logged_s + visit.operation.seconds * (1 + DRIFT), *(max(logged_s, each) for each in signalled_s)])
-        may_be_isolated = len(history.losses(0, woken_s)) >= FORGIVEN_COUNT  # A runner then keeps its other slots free.
+        may_be_isolated = len(history.losses(0, woken_s)) >= FORGIVEN_COUNT  # A worker then keeps its other slots free.
         if self._has_free_slots and not may_be_isolated and history.latest_s(due_s) < woken_s < inf:
             yield Rule.TIMER, "the wait ends late"

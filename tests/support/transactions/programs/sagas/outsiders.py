@@ -7,10 +7,10 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from quorate.cluster.client.requests import RETRYABLE
-from quorate.transactions.errors import Closed, Mixed, Outcome, RolledBack
-from quorate.transactions.records import COMMITTED, GROUP
-from quorate.transactions.sagas.commands import Intervention
-from quorate.transactions.sagas.records import RunState
+from quorate.transactions.model.errors import Closed, Mixed, Outcome, RolledBack
+from quorate.transactions.model.records import COMMITTED, GROUP
+from quorate.transactions.model.sagas.commands import Intervention
+from quorate.transactions.model.sagas.records import RunState
 from tests.support.transactions.programs.sagas.application import Member
 from tests.support.transactions.programs.sagas.history import What
 from tests.support.transactions.programs.sagas.syntax import Program, Request, Starter, Verb
@@ -41,9 +41,9 @@ class Outsider:
     async def run(self) -> None:
         self._record(0, What.STARTING)
         if self._program.starter is not Starter.OUTSIDER:
-            runner = self._world.members[0]
-            starting = runner.process.spawn(insist(partial(self._start, runner, "first")))
-            await asyncio.wait([starting], timeout=INTERVAL_S if self._program.starter is Starter.RUNNER else IMPATIENCE_S)
+            worker = self._world.members[0]
+            starting = worker.process.spawn(insist(partial(self._start, worker, "first")))
+            await asyncio.wait([starting], timeout=INTERVAL_S if self._program.starter is Starter.WORKER else IMPATIENCE_S)
             starting.cancel()
         if not await insist(partial(self._start, self._member, "second")):
             await insist(partial(self._start, self._member, "first"))

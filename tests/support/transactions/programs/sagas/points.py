@@ -10,10 +10,10 @@ from contextlib import contextmanager
 from unittest.mock import patch
 
 from quorate.cluster.replica.replica import Replica
-from quorate.transactions.commands import Command
-from quorate.transactions.coordinator.machine import CoordinatorMachine
-from quorate.transactions.log import CoordinatorLog
-from quorate.transactions.records import GROUP
+from quorate.transactions.model.commands import Command
+from quorate.transactions.model.log import CoordinatorLog
+from quorate.transactions.model.records import GROUP
+from quorate.transactions.node.coordinator.machine import CoordinatorMachine
 from tests.support.transactions.programs.simulated.database import Connection
 
 

@@ -112,9 +112,9 @@ class Request(NamedTuple):
 
 class Starter(StrEnum):
     OUTSIDER = auto()
-    RUNNER = auto()
-    IMPATIENT_RUNNER = auto()
-    """A runner whose call of `start` is cancelled before the response arrives."""
+    WORKER = auto()
+    IMPATIENT_WORKER = auto()
+    """A worker whose call of `start` is cancelled before the response arrives."""
 
 
 class Program(NamedTuple):
@@ -142,7 +142,7 @@ class FaultKind(StrEnum):
 
 
 class Fault(NamedTuple):
-    """A fault that follows a point (points.py). It strikes the nodes, or the runner that was the last to pass a point."""
+    """A fault that follows a point (points.py). It strikes the nodes, or the worker that was the last to pass a point."""
 
     kind: FaultKind
     point_index: int
@@ -155,11 +155,11 @@ class Scenario(NamedTuple):
     engine: str
     programs: tuple[Program, ...]
     faults: tuple[Fault, ...] = ()
-    runner_count: int = 2
+    worker_count: int = 2
     concurrency: int = 32
 
     def lines(self) -> list[str]:
-        title = f"seed {self.seed} on {self.engine}, {self.runner_count} runners with {self.concurrency} slots"
+        title = f"seed {self.seed} on {self.engine}, {self.worker_count} workers with {self.concurrency} slots"
         faults = [f"{each.delay_s} s after point {each.point_index}: {each.kind}{' (power)' * each.is_power_loss}" for each in self.faults]
         return [title, *(line for each in self.programs for line in each.lines()), *faults]
 

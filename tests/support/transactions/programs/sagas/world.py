@@ -10,7 +10,7 @@ from random import Random
 from quorate.cluster.config.settings import TimingConfig
 from quorate.testkit.node_simulator.cluster import SimulatedCluster
 from quorate.testkit.node_simulator.settings import RunSettings
-from quorate.transactions.records import GROUP
+from quorate.transactions.model.records import GROUP
 from tests.support.transactions.programs.sagas.application import SCHEMA, Member
 from tests.support.transactions.programs.sagas.faults import Nemesis
 from tests.support.transactions.programs.sagas.history import Event, History, What
@@ -57,8 +57,8 @@ class World:
         self._outsiders = {each.name: Outsider(self, each) for each in scenario.programs}
         self._tasks: list[asyncio.Task] = []
         self._lives: list[asyncio.Task] = []
-        for _ in range(scenario.runner_count):
-            self.add_runner()
+        for _ in range(scenario.worker_count):
+            self.add_worker()
         self.points = Points(Nemesis(self).on_point)
 
     def record(self, event: Event) -> None:
@@ -70,7 +70,7 @@ class World:
         """Starts a task that no fault strikes, and that must end."""
         self._tasks.append(self.outsider.process.spawn(work))
 
-    def add_runner(self) -> None:
+    def add_worker(self) -> None:
         self.members.append(member := Member(self))
         self._lives.append(member.process.spawn(self._serve(member)))
 
@@ -92,7 +92,7 @@ class World:
     async def run(self) -> None:
         await self.outsider.process.spawn(insist(self.outsider.coordinator.__aenter__))
         await self.until(lambda: all(each.is_serving for each in self.members))
-        await asyncio.sleep(CHECK_INTERVAL_S)  # A runner takes the runs that it starts only after its first poll.
+        await asyncio.sleep(CHECK_INTERVAL_S)  # A worker takes the runs that it starts only after its first poll.
         with self.points.installed():
             for outsider in self._outsiders.values():
                 self.spawn(outsider.run())
@@ -112,8 +112,8 @@ class World:
         yield from (f"a request does not end: {task.get_coro().__qualname__}" for task in self._tasks if not task.done())
         gids = {each.key for each in self.history.events if each.what in (What.STARTED, What.BEGAN)}
         for member in (each for each in self.members if each.process.alive):
-            if (runner := member.coordinator._sagas.runner) is not None and (runner._slots or runner._tasks.running):
-                yield f"a runner keeps a run: {member.process.name}"
+            if (worker := member.coordinator._sagas.worker) is not None and (worker._slots or worker._tasks.running):
+                yield f"a worker keeps a run: {member.process.name}"
             if any(gid in member.coordinator._participants.late_steps for gid in gids):
                 yield f"a late step is still watched: {member.process.name}"
             if member.engines["shop"].pool.checkedout():

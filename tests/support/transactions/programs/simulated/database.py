@@ -16,8 +16,8 @@ from typing import NamedTuple
 from sqlalchemy import AsyncAdaptedQueuePool
 from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 
-from quorate.transactions.sql.dialect import Failure
-from quorate.transactions.sql.sqlite import SQLite
+from quorate.transactions.application.sql.dialect import Failure
+from quorate.transactions.application.sql.sqlite import SQLite
 
 LATENCY_S = (0.0001, 0.0008)
 DELAYED_SHARE = 0.2

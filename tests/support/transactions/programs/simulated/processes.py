@@ -16,8 +16,8 @@ from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_clust
 from quorate.testkit.node_simulator.host import EPOCH_MS
 from quorate.testkit.node_simulator.settings import RunSettings
 from quorate.transactions import Coordinator
-from quorate.transactions.sql.urls import DIALECTS
-from quorate.transactions.topics.client.topics import Topics
+from quorate.transactions.application.sql.urls import DIALECTS
+from quorate.transactions.application.topics.topics import Topics
 from tests.support.transactions.programs.simulated.database import Connection, Server, SimulatedDialect, engine_for
 
 
@@ -92,7 +92,7 @@ def _unwind(suspended) -> None:
 def _start(stack: ExitStack, seed: int, settings: RunSettings) -> SimulatedCluster:
     stack.enter_context(patch.dict(DIALECTS, sqlite=SimulatedDialect()))
     # The scans repair database failovers, which do not happen here, and they would cost more than the programs.
-    stack.enter_context(patch("quorate.transactions.client.recovery.SCAN_INTERVAL_S", 600))
+    stack.enter_context(patch("quorate.transactions.application.core.recovery.SCAN_INTERVAL_S", 600))
     cluster = stack.enter_context(quiet_cluster(seed, settings))
     stack.enter_context(patch("time.time_ns", lambda: EPOCH_MS * MILLISECOND + cluster.loop.now_ns))
     cluster.run_for(3 * SECOND)  # The node creates the groups of its services.

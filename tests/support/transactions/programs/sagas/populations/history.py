@@ -4,7 +4,7 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import NamedTuple
 
-from quorate.transactions.sagas.records import RunState
+from quorate.transactions.model.sagas.records import RunState
 from tests.support.transactions.programs.sagas import history
 from tests.support.transactions.programs.sagas.history import RECOVERY_S, SLACK_S
 from tests.support.transactions.programs.sagas.populations.syntax import Release

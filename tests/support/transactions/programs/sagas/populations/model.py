@@ -10,8 +10,8 @@ from itertools import pairwise, product
 from math import inf
 from typing import NamedTuple
 
-from quorate.transactions.errors import Outcome
-from quorate.transactions.sagas.records import RunState
+from quorate.transactions.model.errors import Outcome
+from quorate.transactions.model.sagas.records import RunState
 from tests.support.transactions.programs.history import Violation
 from tests.support.transactions.programs.sagas.history import FAILED, REFUSED, SLACK_S, TIMED_OUT, Event, What
 from tests.support.transactions.programs.sagas.model import DRIFT

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 
 from quorate.backoff import Backoff
 from quorate.cluster.client.requests import RETRYABLE
-from quorate.transactions.errors import Closed, Mixed, Outcome, RolledBack, UnknownRun
-from quorate.transactions.sagas.commands import Intervention
+from quorate.transactions.model.errors import Closed, Mixed, Outcome, RolledBack, UnknownRun
+from quorate.transactions.model.sagas.commands import Intervention
 from tests.support.transactions.programs.sagas.history import What
 from tests.support.transactions.programs.sagas.populations.application import Member, signal_names
 from tests.support.transactions.programs.sagas.populations.syntax import NOISE_BYTES, SIGNALS, Flaw, Kind, Run

@@ -14,11 +14,11 @@ from quorate.cluster.node.capacity.quota import QuotaLimit
 from quorate.errors import QuorateError
 from quorate.testkit.node_simulator.cluster import SimulatedCluster
 from quorate.testkit.node_simulator.settings import RunSettings
-from quorate.transactions.actions import values
-from quorate.transactions.coordinator.sagas.table import RunTable, memory_bytes
-from quorate.transactions.records import GROUP
-from quorate.transactions.sagas import records
-from quorate.transactions.sagas.records import RunState
+from quorate.transactions.application.actions import values
+from quorate.transactions.model.records import GROUP
+from quorate.transactions.model.sagas import records
+from quorate.transactions.model.sagas.records import RunState
+from quorate.transactions.node.coordinator.sagas.table import RunTable, memory_bytes
 from tests.support.transactions.programs.sagas.faults import PAUSE_S, RESTART_S
 from tests.support.transactions.programs.sagas.history import Disturbance, Event, What
 from tests.support.transactions.programs.sagas.populations.application import RETENTION_S, Member, Receipt
@@ -121,7 +121,7 @@ class World:
             self.history.peak_bytes = max(self.history.peak_bytes, table.memory_bytes)
             if (version := (run.gid, run.state, run.epoch, run.since_ms)) not in seen:  # The first replica to apply an entry reports it.
                 seen.add(version)
-                worker = self._names.get(run.runner.partition(".")[0], "") if run.is_held else ""
+                worker = self._names.get(run.worker.partition(".")[0], "") if run.is_held else ""
                 change = Change(self._now_s, run.key.rpartition("/")[2], RunState(run.state), worker, run.reason)
                 self.history.changes.append(change)
                 self.states[change.run] = change
@@ -287,8 +287,8 @@ class World:
 
     def _leftovers(self) -> Iterator[str]:
         for member in self.serving():
-            if member.coordinator._sagas.runner._slots:
-                yield f"a runner keeps a run: {member.process.name}"
+            if member.coordinator._sagas.worker._slots:
+                yield f"a worker keeps a run: {member.process.name}"
         machines = [each.machine for each in self.cluster.replicas(GROUP)]
         if any(each.runs.unfinished or each.unfinished for each in machines):
             yield "a run or its transaction is unfinished"

@@ -1,0 +1,1 @@
+"""The core of a transaction: it begins, joins and completes transactions through the coordinator's log."""

@@ -1,0 +1,404 @@
+"""The public classes of durable sagas: a declared saga, the handle of a run, and the object that a saga's function receives."""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from functools import cached_property, partial
+from inspect import Signature
+from typing import Any, Concatenate, NoReturn, cast, overload
+
+from quorate import tracing
+from quorate.enclosing import must_be_awaited
+from quorate.inputs.arguments import check_number, require
+from quorate.inputs.signatures import signature_of
+from quorate.transactions.application.actions.actions import CompensableAction
+from quorate.transactions.application.actions.functions import Function, as_function
+from quorate.transactions.application.actions.values import pack_value
+from quorate.transactions.application.sagas.execution import Execution
+from quorate.transactions.application.sagas.registry import SagaRegistry
+from quorate.transactions.application.sagas.values import decode, encode, fingerprint, send_signal, signal_command
+from quorate.transactions.application.sagas.worker import Declaration
+from quorate.transactions.model.errors import Mixed, RolledBack
+from quorate.transactions.model.log import TEXT_LENGTH_MAX, check_tag
+from quorate.transactions.model.records import COMMITTED, TIMEOUT_MS_MAX, TIMEOUT_MS_MIN
+from quorate.transactions.model.resources import check_name
+from quorate.transactions.model.sagas.commands import Intervention, SendSignal, SignalRun, StartRun
+from quorate.transactions.model.sagas.records import (
+    DEFAULT_RETENTION_MS,
+    DURATION_MS_MAX,
+    RETENTION_MS_MIN,
+    SEPARATOR,
+    RunState,
+    Step,
+    StepKind,
+)
+from quorate.transactions.model.sagas.status import SagaStatus, status_of
+
+DEFAULT_DURATION_S = TIMEOUT_MS_MAX / 1000
+"""The default timeout of a run and of a wait, and the longest retention, which is 30 days."""
+
+
+def _seconds(argument: str, value: float, minimum: float = 0, maximum: float = DURATION_MS_MAX / 1000) -> float:
+    check_number(value, argument)
+    require(minimum <= value <= maximum, argument, f"between {minimum:g} s and {maximum / 86_400:g} days", value)
+    return float(value)
+
+
+def _delay_s(argument: str, value: float) -> float:
+    check_number(value, argument)
+    return _seconds(argument, max(0, value))  # The time until a date that has just passed is negative.
+
+
+class SagaContext:
+    """The first argument of a durable saga's function. Its operations, like the calls of actions, are recorded in the run's journal.
+
+    An invalid argument or a missing `await` makes the run stuck.
+    """
+
+    def __init__(self, execution: Execution) -> None:
+        self._execution = execution
+
+    def __repr__(self) -> str:
+        return f"<SagaContext {self._execution.run.key}>"
+
+    @property
+    def id(self) -> str:
+        """The id that was passed to `start`."""
+        return self._execution.run.key.split("/", 2)[2]
+
+    @property
+    def gid(self) -> str:
+        """The id of the run's transaction."""
+        return self._execution.run.gid
+
+    @must_be_awaited
+    async def sleep(self, seconds: float) -> None:
+        """Suspends the run. It holds no task, thread or connection, and time passes even while nothing is running.
+
+        Args:
+            seconds: The duration, which is at most 366 days. A negative one counts as 0. Only the first execution's value counts.
+        """
+        await self._execution.operate(lambda: self._execution.suspend(StepKind.SLEEP, "", _delay_s("seconds", seconds)))
+
+    @must_be_awaited
+    async def wait(self, name: str, *, timeout: float = DEFAULT_DURATION_S) -> Any:
+        """Suspends the run until it has received a signal, which may have arrived earlier. This closes the name; see `receive`.
+
+        Args:
+            name: The name of the signal, 1 to 100 characters.
+            timeout: How long to wait, in seconds, up to 366 days. Only the first execution's value counts.
+
+        Returns:
+            The value of the signal.
+
+        Raises:
+            TimeoutError: If the signal did not arrive in time. A later signal with this name is refused.
+        """
+        execution = self._execution
+        return await execution.operate(lambda: execution.suspend(StepKind.WAIT, check_tag(name, "name"), _delay_s("timeout", timeout)))
+
+    @must_be_awaited
+    async def receive(self, *names: str, timeout: float = DEFAULT_DURATION_S) -> tuple[str, Any]:
+        """Suspends the run until it has an unread signal with one of the names, and takes the oldest. The names stay open.
+
+        Args:
+            *names: The names of the signals.
+            timeout: How long to wait, in seconds, up to 366 days. Only the first execution's value counts.
+
+        Returns:
+            The name and the value of the signal.
+
+        Raises:
+            TimeoutError: If no signal arrived in time. A later one is kept for the next call.
+        """
+
+        def operation() -> Awaitable[Step]:
+            joined = SEPARATOR.join(sorted({check_tag(name, "the name of a signal") for name in names}))
+            require(0 < len(joined) <= TEXT_LENGTH_MAX, "names", f"one or more names of up to {TEXT_LENGTH_MAX} characters in total", names)
+            return self._execution.suspend(StepKind.RECEIVE, joined, _delay_s("timeout", timeout))
+
+        received: tuple[str, Any] = await self._execution.operate(operation)
+        return received
+
+    @must_be_awaited
+    async def attempt[**P, T](self, action: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Calls an action, and lets the function handle a failure that would otherwise roll the run back or make it stuck.
+
+        A failed action may have had an effect, so its cancel handler runs before the exception is raised, even after the commit.
+
+        Args:
+            action: The action.
+            *args: Its arguments.
+            **kwargs: Its keyword arguments.
+
+        Returns:
+            A copy of the action's result.
+
+        Raises:
+            Refused: If the action has raised it, and has had no effect or has been compensated.
+            StepFailed: If the action has used up its attempts, has violated a constraint, or was refused but cannot be compensated.
+        """
+        with self._handling(action, CompensableAction):
+            # The call of `attempt` has taken this call's place in the order of the function's calls.
+            return await cast(CompensableAction[P, T], action)._await_call(args, kwargs)  # noqa: SLF001
+
+    @contextmanager
+    def _handling(self, action: object, kind: type) -> Iterator[None]:
+        if not isinstance(action, kind):  # Any other function would run again in each replay.
+            self._execution.refuse(
+                f"`saga.attempt` takes a declared action and its arguments, as in `saga.attempt(charge, order)`, got {action!r:.80}"
+            )
+        before, self._execution.is_handling = self._execution.is_handling, True
+        try:
+            yield
+        finally:
+            self._execution.is_handling = before
+
+    @overload
+    async def record[T](self, name: str, function: Callable[[], Awaitable[T]]) -> T: ...
+
+    @overload
+    async def record[T](self, name: str, function: Callable[[], T]) -> T: ...
+
+    @must_be_awaited
+    async def record(self, name: str, function: Callable[[], object]) -> object:
+        """Records a value that could differ in a replay, such as the time, a random number or the result of a query.
+
+        Args:
+            name: A name for the value, 1 to 100 characters.
+            function: A function without arguments and without effects. After an error, it is retried with backoff.
+
+        Returns:
+            A copy of the function's result. A replay returns it without calling the function.
+
+        Raises:
+            Refused: If the function raised it.
+        """
+
+        def operation() -> Awaitable[Step]:
+            require(callable(function), "function", "a function, not its result", function)
+            return self._execution.record(check_tag(name, "name"), function)
+
+        return await self._execution.operate(operation)
+
+    @must_be_awaited
+    async def commit(self) -> None:
+        """Passes the point of no return, and waits for the confirm handlers. A function that returns commits implicitly.
+
+        Afterwards, the run can be neither cancelled nor rolled back, and its timeout no longer applies. Later actions need no cancel
+        handler, and must have no confirm handler.
+        """
+        await self._execution.operate(self._execution.commit)
+
+
+class SagaRun[T]:
+    """The handle of one run of a durable saga, from `Saga.start` or `Saga.get`. Its methods raise `UnknownRun` if there is no such run."""
+
+    def __init__(self, registry: SagaRegistry, key: str, gid: str = "") -> None:
+        self._registry = registry
+        self._key = key
+        self._gid = gid
+
+    def __repr__(self) -> str:
+        return f"<SagaRun {self._key}>"
+
+    @property
+    def id(self) -> str:
+        """The id that was passed to `start`."""
+        return self._key.split("/", 2)[2]
+
+    @must_be_awaited
+    async def signal(self, name: str, value: object = None, *, id: str | None = None) -> None:
+        """Sends a value to the run's `wait` or `receive`. The value is kept if the run is not waiting yet. Repeating the call is safe.
+
+        The run may still roll back afterwards.
+
+        Args:
+            name: The name of the signal, 1 to 100 characters.
+            value: The value, which can take up to 64 KiB when encoded.
+            id: A text of 1 to 100 characters that identifies this signal, such as the ID of a webhook's event. A signal whose name, `id`
+                and value the run has already accepted does nothing. Without an `id`, a run accepts each name only once.
+
+        Raises:
+            Closed: If the run will never see the value, because its `wait` for the name has ended, the name and `id` already have another
+                value, or the run has ended or been rolled back.
+            Overloaded: If the run or the cluster has no room for the signal yet.
+            BadRequest: If the value cannot be stored, or the call is inside a transaction.
+            Uncertain: If the signal may have been accepted.
+        """
+        await send_signal(await self._registry.outside_transaction("signal"), self._signal_command(name, value, id))
+
+    def _signal_command(self, name: str, value: object, id: str | None) -> SignalRun | SendSignal:
+        return signal_command(self._key, name, value, id)
+
+    @must_be_awaited
+    async def cancel(self, reason: str = "it was cancelled") -> None:
+        """Rolls the run back. A running step ends first, and `result` waits for the compensations. Repeating the call is safe.
+
+        Args:
+            reason: The text that `status` and `RolledBack` report.
+
+        Raises:
+            Closed: If the run has committed. If it has committed only in order to restart, its successor is cancelled instead.
+            BadRequest: If the call is inside a transaction.
+        """
+        require(isinstance(reason, str), "reason", "a string", reason)
+        await (await self._registry.outside_transaction("cancel")).intervene(self._key, Intervention.CANCEL, reason)
+
+    async def status(self) -> SagaStatus:
+        """Returns the progress of the run, as `quorate sagas show` does."""
+        return status_of(await self._registry.log.get(self._key))
+
+    async def result(self, *, timeout: float | None = None) -> T:
+        """Waits until the run has ended, even while it is stuck, and through its restarts. Giving up does not affect the run.
+
+        A run does not end while a step that it has given up or rolled back is still running in a thread.
+
+        Args:
+            timeout: How long to wait, in seconds. By default, there is no limit.
+
+        Returns:
+            A copy of the value that the saga's function has returned.
+
+        Raises:
+            RolledBack: If the run was rolled back, and all of its actions have been compensated.
+            Mixed: If an action could not be compensated, or an operator has ended the run.
+            TimeoutError: If the run did not end in time.
+        """
+        if timeout is not None:
+            check_number(timeout, "timeout")
+        try:
+            async with asyncio.timeout(timeout and float(timeout)):
+                run = await self._registry.final(self._key, self._gid)
+        except TimeoutError:
+            run = await self._registry.log.get(self._key, with_values=True)
+            if not run.is_settled:
+                state = status_of(run).state + (f": {run.reason}" if run.reason else "")
+                advice = (
+                    "; it needs a free slot in a process that has its version and calls `run_sagas`" if run.state == RunState.READY else ""
+                )
+                raise TimeoutError(f"run {run.key} did not end within {timeout:g} s, and is {state}{advice}") from None
+        if run.is_mixed:
+            cause = "was ended by an operator" if run.decision == COMMITTED else "was rolled back, but not all of its actions were undone"
+            advice = "" if run.state == RunState.ENDED else f"; see `quorate transactions show {run.gid}`"
+            raise Mixed(f"run {run.key} {cause}: {run.reason or 'an action was not confirmed'}{advice}", gid=run.gid)
+        if run.decision != COMMITTED:
+            raise RolledBack(f"run {run.key} was rolled back: {run.reason}", gid=run.gid)
+        result: T = decode(run.result, is_exact=False)
+        return result
+
+
+class Saga[**P, T]:
+    """One version of a durable saga. Declare it with `Coordinator.saga`.
+
+    Attributes:
+        name: The name of the saga.
+        version: The version that `start` starts.
+    """
+
+    def __init__(
+        self,
+        registry: SagaRegistry,
+        function: Callable[Concatenate[SagaContext, P], Awaitable[T]],
+        name: str,
+        *,
+        version: int,
+        timeout: float,
+        retention: float | None,
+        concurrency: int | None = None,
+    ) -> None:
+        self.name = check_name(name, "saga", 40)
+        require(type(version) is int and 0 < version < 2**63, "version", "a positive integer", version)
+        self.version = version
+        self._timeout_ms = round(_seconds("timeout", timeout, TIMEOUT_MS_MIN / 1000) * 1000)
+        self._retention_ms = DEFAULT_RETENTION_MS
+        if retention is not None:
+            self._retention_ms = round(_seconds("retention", retention, RETENTION_MS_MIN / 1000, DEFAULT_DURATION_S) * 1000)
+        is_valid = concurrency is None or (type(concurrency) is int and 0 < concurrency < 2**31)
+        require(is_valid, "concurrency", "a positive integer or None", concurrency)
+        self._function: Function[T] = as_function(function, role=f"the saga {name}")
+        # The synchronous API passes a `Function` of its own.
+        is_awaitable = isinstance(function, Function) or self._function.is_async
+        require(is_awaitable, f"the saga {name}", "an `async def` function, unless it is declared with quorate.sync", function)
+        self._registry = registry
+        registry.declare(name, version, Declaration(self._call, concurrency or 0))
+
+    def __repr__(self) -> str:
+        return f"<Saga {self.name} version {self.version}>"
+
+    async def _call(self, execution: Execution, args: Sequence[object], kwargs: Mapping[str, object]) -> T:
+        return await self._function(SagaContext(execution), *args, **kwargs)
+
+    @must_be_awaited
+    async def start(self, id: str, /, *args: P.args, **kwargs: P.kwargs) -> SagaRun[T]:
+        """Starts a run, and returns once the cluster has stored it. Any process of the service that calls `run_sagas` can execute it.
+
+        If a run of any version was started with this id and equal arguments, by position or by name, the call starts nothing.
+
+        Args:
+            id: A text that identifies the run, such as "order-7". It has 1 to 100 characters.
+            *args: The arguments that the function receives after its `SagaContext`. They can take up to 64 KiB when encoded.
+            **kwargs: Its keyword arguments.
+
+        Returns:
+            The handle of the run that has the id.
+
+        Raises:
+            Closed: If a run with this id was started with other arguments. Unless the saga sets its `retention`, also if the call
+                repeats the start of a run that has committed, and whose result has expired within the last 35 days.
+            BadRequest: If the arguments cannot be stored, 50,000 runs are unfinished, or the call is inside a transaction.
+            Overloaded: If the cluster's storage quota is exceeded.
+            Uncertain: If the run may have been started. Repeating the call is safe.
+        """
+        command = self._start_command(id, args, kwargs)
+        log = await self._registry.outside_transaction("start")
+        with tracing.span(f"start {self.name}", {"quorate.saga.run": command.key}) as span:
+            command.gid, command.trace = log.log.new_gid(), span.carried
+            digests = fingerprint(command.key, command.arguments) + self._fingerprint_by_name(command.key, args, kwargs)
+            return SagaRun(self._registry, command.key, await (self._registry.worker or log).start(command, digests))
+
+    @must_be_awaited
+    async def restart(self, saga: SagaContext, /, *args: P.args, **kwargs: P.kwargs) -> NoReturn:
+        """Commits the calling run, and starts it again as this version, with an empty journal. Other systems call this continue-as-new.
+
+        The new run has the same id, a new transaction and a new timeout. It inherits the unread signals, and still recognizes retries
+        of the signals that were read in the last week, and of the last 200 however old they are.
+
+        Args:
+            saga: The `SagaContext` of the calling run, which must belong to a version of this saga.
+            *args: The new arguments.
+            **kwargs: The new keyword arguments.
+        """
+        require(isinstance(saga, SagaContext), "saga", "the first argument of the saga's function", saga)
+        execution = saga._execution  # noqa: SLF001
+        await execution.operate(lambda: execution.restart(self._start_command(saga.id, args, kwargs)))
+        raise AssertionError("a restart unwinds the function")
+
+    def _start_command(self, id: str, args: Sequence[object], kwargs: Mapping[str, object]) -> StartRun:
+        """Returns the command without a gid and a trace context."""
+        key, arguments = self._key(id), encode(f"the arguments of the saga {self.name}", [list(args), kwargs])
+        self._function.check_binds(1 + len(args), kwargs)
+        return StartRun("", key, self.version, arguments, self._timeout_ms, self._retention_ms, "", "")
+
+    @cached_property
+    def _signature(self) -> Signature:
+        return signature_of(partial(self._function.declared, None))
+
+    def _fingerprint_by_name(self, key: str, args: Sequence[object], kwargs: Mapping[str, object]) -> bytes:
+        """Identifies a start however its arguments are passed. Defaults are left out, because another version may have other ones."""
+        try:
+            arguments = self._signature.bind(*args, **kwargs).arguments
+        except TypeError, ValueError:  # A decorator adapts the arguments.
+            return b""
+        return fingerprint(key, pack_value(arguments))
+
+    def get(self, id: str) -> SagaRun[T]:
+        """Returns the handle of the run with this id, whatever its version. It does not contact the cluster.
+
+        Args:
+            id: The id that was passed to `start`.
+        """
+        return SagaRun(self._registry, self._key(id))
+
+    def _key(self, id: str) -> str:
+        return f"{self._registry.service}/{self.name}/{check_tag(id, 'id')}"

@@ -1,0 +1,1 @@
+"""Sends and consumes the broker's messages, makes them part of a transaction, and administers topics."""

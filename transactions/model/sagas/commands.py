@@ -1,0 +1,288 @@
+"""The commands and queries of durable sagas, and their results. A field named `run` holds either a run's gid or its key."""
+
+from collections.abc import Sequence
+from enum import IntEnum
+from typing import Any, NamedTuple, Self
+
+from quorate.transactions.model.commands import Command, Query
+from quorate.transactions.model.encoding import Done, Item, Record, Request, ResultTag, Unknown
+from quorate.transactions.model.sagas.records import Run
+
+CONCURRENCY_MAX, SAGAS_MAX = 1_000, 1_000
+"""The maximum number of runs that one worker executes at once, and of the versions of sagas that it offers. Each poll lists them all."""
+LINGERING, LATE = "~", "+"
+"""In a poll, the prefixes of a gid whose step is still running in a thread, and of one whose late step may still need a compensation."""
+
+
+class EventKind(IntEnum):
+    """What a worker reports. The events that begin a step have the names and numbers of `StepKind`."""
+
+    ACTION = 0
+    RECORD = 1
+    SLEEP = 2
+    WAIT = 3
+    COMMIT = 4
+    RETURNED = 5
+    REFUSED = 6
+    FAILED = 7
+    RELEASE = 8
+    """Any worker may continue the run after the delay."""
+    FINISH = 9
+    ROLL_BACK = 10
+    """The run rolls back, or is stuck if it has committed."""
+    HALT = 11
+    """The run is stuck."""
+    RECEIVE = 12
+    """This and the following events need `WORKFLOW_VERSION`."""
+    COMPENSATE = 13
+    GIVE_UP = 14
+    """The pending action has failed for good, and the function continues."""
+    FORGIVE = 15
+    """The last attempt was interrupted through no fault of its own."""
+    RESTART = 16
+    """The run ends. The event's data is the `StartRun` of its successor."""
+
+
+ATTEMPT_ENDS = (EventKind.RETURNED, EventKind.REFUSED, EventKind.FAILED)
+
+
+class Event(NamedTuple):
+    kind: int
+    step_index: int = 0
+    text: str = ""
+    """The name of a step, or else a reason."""
+    data: bytes = b""
+    """The arguments of a step, or else a result."""
+    delay_ms: int = 0
+
+
+class Wakeup(NamedTuple):
+    """A deadline, or else a timer or the loss of a worker, which applies only while the run has this epoch.
+
+    Epoch 0 reports that none of the steps that the run has given up is still running.
+    """
+
+    gid: str
+    epoch: int
+    is_deadline: bool
+
+
+class Offer(NamedTuple):
+    """A run that a worker may claim."""
+
+    gid: str
+    epoch: int
+    sequence: int
+    limit: int = 0
+    """The saga's concurrency limit. It is omitted if there is none, because older workers expect three fields."""
+
+
+class PollResult(NamedTuple):
+    """The leader's response to a worker's poll."""
+
+    offers: Sequence[tuple[Any, ...]]
+    """The fields of each `Offer`."""
+    revoked: Sequence[str]
+    """The gids in the poll whose functions the worker may no longer continue."""
+    has_backlog: bool
+
+
+class Intervention(IntEnum):
+    CANCEL = 0
+    RETRY = 1
+    RESOLVE = 2
+    FORCE = 3
+    """Resolves a decided run in any state. It needs `WORKFLOW_VERSION`."""
+
+
+# Results
+
+
+class Started(Record, tag=ResultTag.OK):
+    """The result of `StartRun`, with the gid of the run that has the key."""
+
+    gid: str
+
+
+class Accepted(Record, tag=ResultTag.OK):
+    """The result of a worker's command that has been applied."""
+
+    is_running: bool
+
+
+class Denied(Record, tag=ResultTag.CLOSED):
+    """The result of a command that the run's state or epoch does not allow. Nothing was changed."""
+
+    reason: str
+
+
+class OtherValue(Record, tag=ResultTag.DUPLICATE):
+    """The result of a signal whose name has been settled with other bytes, which might still encode an equal value."""
+
+    value: bytes
+
+
+class Full(Record, tag=ResultTag.TAKEN):
+    """The result of a signal for which the run has no room until it has read others."""
+
+
+class Forgot(Record, tag=ResultTag.OK):
+    run_count: int
+
+
+class Runs(Record, tag=ResultTag.OK):
+    runs: Sequence[Run]
+
+    @classmethod
+    def from_row(cls, row: list[Any]) -> Self:
+        return cls([Run.from_row(each) for each in row[1]])
+
+
+# Commands. All of them are idempotent.
+
+
+class StartRun(Request[Started], tag=Command.START_RUN):
+    """Starts a run unless its key is taken. If a worker is named, it holds the run in epoch 1."""
+
+    gid: str
+    key: str
+    version: int
+    arguments: bytes
+    timeout_ms: int
+    retention_ms: int
+    trace: str
+    worker: str
+
+    def new_run(self, now_ms: int, fingerprint: bytes = b"") -> Run:
+        times = now_ms, now_ms, now_ms + self.timeout_ms
+        fields = self.gid, self.key, self.version, self.arguments, self.timeout_ms, self.retention_ms, self.trace
+        return Run(*fields, *times, fingerprint=fingerprint)
+
+
+class StartRunOnce(Request[Started | Denied], tag=Command.START_RUN_ONCE):
+    """A `StartRun` that is denied if another start has its key, or if it repeats the start of a run whose retention has expired."""
+
+    fingerprint: bytes
+    """The digests of the arguments by position and, if their names are known, by name. A repeat has at least one of them."""
+    start: Sequence[object]
+    """The fields of the `StartRun`."""
+
+
+class ClaimRun(Request[Accepted | Denied], tag=Command.CLAIM_RUN):
+    """Begins the next epoch, unless the run has changed since the leader offered it with this epoch and sequence number."""
+
+    gid: str
+    worker: str
+    epoch: int
+    sequence: int
+
+
+class ClaimLimitedRun(Request[Accepted | Denied], tag=Command.CLAIM_LIMITED_RUN):
+    """A `ClaimRun` that is denied if `limit` other runs of the saga, in any version, are held."""
+
+    gid: str
+    worker: str
+    epoch: int
+    sequence: int
+    limit: int
+
+
+class ReportResult(Request[Done | Denied], tag=Command.REPORT_RESULT):
+    """Completes a pending step on behalf of a worker that no longer holds the run. `checksum` is `Step.checksum`."""
+
+    gid: str
+    step_index: int
+    checksum: int
+    value: bytes
+
+
+class AdvanceRun(Request[Accepted | Denied], tag=Command.ADVANCE_RUN):
+    """Applies all of a worker's events or none of them. A command whose sequence number is not new is a duplicate."""
+
+    gid: str
+    worker: str
+    epoch: int
+    sequence: int
+    events: Sequence[Item[Event]]
+
+
+class WakeRuns(Request[Done], tag=Command.WAKE_RUNS):
+    """Fires timers, and evicts the runs whose retention has expired."""
+
+    wakeups: Sequence[Item[Wakeup]]
+
+
+class SignalRun(Request[Done | Denied | Full | OtherValue | Unknown], tag=Command.SIGNAL_RUN):
+    run: str
+    name: str
+    value: bytes
+
+
+class SendSignal(Request[Done | Denied | Full | Unknown], tag=Command.SEND_SIGNAL):
+    """Adds a signal unless the run has accepted one with this name and ID."""
+
+    run: str
+    name: str
+    value: bytes
+    id: str
+
+
+class SignalRunOnce(Request[Done | Denied | Full | OtherValue | Unknown], tag=Command.SIGNAL_RUN_ONCE):
+    """A signal that is denied if another value has its ID. From an outbox, it can replace a timeout on which the run has not acted yet."""
+
+    run: str
+    name: str
+    value: bytes
+    id: str
+    """Empty if the signal has no ID."""
+    fingerprint: bytes
+    written_ms: int
+    """The time at which the signal was written to an outbox, or 0."""
+
+
+class InterveneInRun(Request[Done | Denied | Unknown], tag=Command.INTERVENE_IN_RUN):
+    run: str
+    intervention: int
+    reason: str
+
+
+class ForgetRuns(Request[Forgot], tag=Command.FORGET_RUNS):
+    """Deletes the runs that ended at least `age_ms` ago, although their retention has not expired."""
+
+    key_prefix: str
+    age_ms: int
+
+
+WorkflowCommand = ClaimLimitedRun | SendSignal | ReportResult
+"""The commands that need `WORKFLOW_VERSION`."""
+StrictCommand = StartRunOnce | SignalRunOnce
+"""The commands that need `STRICT_VERSION`."""
+SignalCommand = SignalRun | SendSignal | SignalRunOnce
+RunCommand = StartRun | ClaimRun | AdvanceRun | WakeRuns | SignalRun | InterveneInRun | ForgetRuns | WorkflowCommand | StrictCommand
+
+
+# Queries
+
+
+class GetRun(Request[Runs], tag=Query.RUN):
+    """Reads one run, or none if it is unknown."""
+
+    run: str
+    with_values: bool
+
+
+class ListRuns(Request[Runs], tag=Query.RUNS):
+    """Lists runs by gid, without their values and with only their last step. Only an empty page marks the end."""
+
+    key_prefix: str
+    states: Sequence[int]
+    only_failing: bool
+    after: str
+    limit: int
+    version: int = 0
+    """The version of the saga, or 0 for any."""
+    action: str = ""
+    """If it is not empty, only the runs whose journal has a call of this action are listed."""
+
+
+RunQuery = GetRun | ListRuns

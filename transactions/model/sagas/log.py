@@ -1,0 +1,131 @@
+"""The client of the coordinator's durable sagas, for applications and tools. An argument named `run` is a run's gid or its key."""
+
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+
+from quorate.errors import BadRequest, Forbidden, Overloaded, QuorateError
+from quorate.text import storable
+from quorate.transactions.model.encoding import Record, Request, Unknown
+from quorate.transactions.model.errors import Closed, UnknownRun
+from quorate.transactions.model.log import CALL_TIMEOUT_S, TEXT_LENGTH_MAX, CoordinatorLog, unfinished_upgrade
+from quorate.transactions.model.sagas import commands
+from quorate.transactions.model.sagas.commands import Denied, Full, Intervention, OtherValue, PollResult, SendSignal, SignalRun, StartRun
+from quorate.transactions.model.sagas.records import STRICT_VERSION, WORKFLOW_VERSION, Run
+from quorate.transactions.model.sagas.status import SagaSummary
+
+UNKNOWN_REQUESTS = ("not a command of the coordinator: KeyError", "not a query of the coordinator")
+"""How a coordinator whose log predates a command begins its refusal."""
+
+
+class SagaLog:
+    def __init__(self, log: CoordinatorLog, timeout: float = CALL_TIMEOUT_S) -> None:
+        self.log = log
+        self._timeout = timeout
+
+    @property
+    def has_workflows(self) -> bool:
+        """True if the cluster has reached `WORKFLOW_VERSION`, as far as this process's heartbeats have shown."""
+        return self.log.version >= WORKFLOW_VERSION
+
+    @property
+    def is_strict(self) -> bool:
+        """True if the cluster has reached `STRICT_VERSION`, as far as this process's heartbeats have shown."""
+        return self.log.version >= STRICT_VERSION
+
+    def check_workflows(self, feature: str) -> None:
+        if not self.has_workflows:
+            raise unfinished_upgrade(feature)
+
+    async def write[R: Record](self, command: Request[R]) -> R:
+        return await _if_supported(self.log.write(command, self._timeout))
+
+    async def check_readable(self) -> None:
+        """Raises Forbidden if this process may not read runs. If the cluster cannot say, the leader refuses its polls instead."""
+        try:
+            await self.get("")
+        except QuorateError as error:
+            if isinstance(error, Forbidden):
+                raise
+
+    async def start(self, command: StartRun, fingerprint: bytes) -> str:
+        """Returns the gid of the run that has the key. Raises Closed unless that run is the one that the command asks for."""
+        if not self.is_strict:
+            return (await self.write(command)).gid
+        result = await self.write(commands.StartRunOnce(fingerprint, command.row[1:]))
+        if isinstance(result, Denied):
+            raise Closed(f"cannot start run {command.key}, because {result.reason}")
+        return result.gid
+
+    async def get(self, run: str, *, with_values: bool = False) -> Run:
+        """Reads a run. Like the other methods, it raises UnknownRun if there is no such run."""
+        found = await _if_supported(self.log.ask(commands.GetRun(run, with_values), self._timeout))
+        if not found.runs:
+            raise _unknown(run)
+        return found.runs[0]
+
+    async def select(
+        self, states: Iterable[int], *, key_prefix: str = "", version: int = 0, action: str = "", only_failing: bool = False, limit: int
+    ) -> list[Run]:
+        """Returns the oldest matching runs, each with only its last step."""
+        found: list[Run] = []
+        query = commands.ListRuns(key_prefix, list(states), only_failing, "", limit, version, action)
+        while query.limit > 0 and (page := (await _if_supported(self.log.ask(query, self._timeout))).runs):
+            found += page
+            query.after, query.limit = page[-1].gid, limit - len(found)
+        return found
+
+    async def summaries(self) -> list[SagaSummary]:
+        rows = await self.log.call_leader("transactions_sagas", timeout=self._timeout)
+        return list(map(SagaSummary._make, rows))
+
+    async def signal(self, command: commands.SignalCommand, is_equal: Callable[[bytes, bytes], bool] = bytes.__eq__) -> None:
+        """Raises Closed unless the run has the signal afterwards."""
+        feature = "a signal with an ID" if isinstance(command, SendSignal) else "durable sagas"
+        result: object = await _if_supported(self.log.write(command, self._timeout), feature)
+        if isinstance(result, Full):
+            raise Overloaded(f"run {command.run} has no room for another signal; retry when it has read some")
+        if isinstance(result, OtherValue):
+            with suppress(BadRequest):  # The earlier value has a class that this process lacks, so it differs.
+                if is_equal(result.value, command.value):
+                    return
+            result = Denied("it has already received this signal with another value; to repeat a name, give each signal an `id`")
+        id = f" with the ID {command.id!r}" if not isinstance(command, SignalRun) and command.id else ""
+        _check(result, command.run, f"send the signal {command.name!r}{id} to")
+
+    async def intervene(self, run: str, intervention: Intervention, reason: str = "") -> None:
+        """Cancels, retries or resolves a run. Raises Closed if its state does not allow that. A needless retry does nothing."""
+        if intervention == Intervention.FORCE:
+            await self.log.alive()
+            self.check_workflows("--force")
+        result = await self.write(commands.InterveneInRun(run, int(intervention), storable(reason, TEXT_LENGTH_MAX)))
+        _check(result, run, "resolve" if intervention == Intervention.FORCE else intervention.name.lower())
+
+    async def poll(self, worker: str, sagas: Iterable[str], free_count: int, executing: Iterable[str]) -> PollResult:
+        """Each of `sagas` is a `Run.saga`, followed by `=` and its limit if it has one."""
+        parameters = worker, " ".join(sagas), free_count, " ".join(executing)
+        offers, revoked, has_backlog, *_ = await self.log.call_leader("transactions_poll_runs", *parameters, urgent=True)
+        return PollResult(offers, revoked, has_backlog)
+
+    async def watch(self, gid: str) -> bool:
+        """Returns True if the run is not settled yet, and the leader will notify this process when it is."""
+        return bool(await self.log.call_leader("transactions_watch_run", self.log.worker, gid))
+
+
+async def _if_supported[R: Record](request: Awaitable[R], feature: str = "durable sagas") -> R:
+    try:
+        return await request
+    except BadRequest as error:
+        if error.message.startswith(UNKNOWN_REQUESTS):
+            raise unfinished_upgrade(feature) from None
+        raise
+
+
+def _check(result: object, run: str, verb: str) -> None:
+    if isinstance(result, Unknown):
+        raise _unknown(run)
+    if isinstance(result, Denied):
+        raise Closed(f"cannot {verb} run {run}, because {result.reason}")
+
+
+def _unknown(run: str) -> UnknownRun:
+    return UnknownRun(f"there is no run {run:.300}; it has not been started, its start is still in an outbox, or its retention has expired")

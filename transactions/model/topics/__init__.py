@@ -1,0 +1,1 @@
+"""The records and operations of the message broker, which has a replicated log of its own."""

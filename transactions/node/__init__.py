@@ -1,0 +1,4 @@
+"""The part of transactions that runs in the nodes. It imports only the model.
+
+coordinator/ and broker/ hold the two state machines and what their leaders do. The modules beside them serve requests, pages and callbacks.
+"""

@@ -1,0 +1,1 @@
+"""The transaction coordinator. Every transaction is decided in decisions.py."""

@@ -1,0 +1,90 @@
+"""Runs the scheduler of durable sagas on the coordinator's leader, and notifies the processes that wait for results.
+
+A notification on a process's subscription is either empty, which asks the process to poll, or holds a settled run. Any may be lost.
+"""
+
+import asyncio
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from quorate.cluster.node.services import HostingNode
+from quorate.errors import BadRequest, QuorateError
+from quorate.tasks import wait_until_set
+from quorate.transactions.model.encoding import slices, stamped
+from quorate.transactions.model.records import pack
+from quorate.transactions.model.sagas.commands import CONCURRENCY_MAX, SAGAS_MAX, PollResult, WakeRuns
+from quorate.transactions.model.sagas.records import Run
+from quorate.transactions.node.coordinator.driver import PhaseTwoDriver
+from quorate.transactions.node.coordinator.log_clock import TICK_INTERVAL_MS
+from quorate.transactions.node.coordinator.sagas.scheduler import Scheduler
+from quorate.transactions.node.groups import CALL_TIMEOUT_S
+
+if TYPE_CHECKING:
+    from quorate.cluster.replica.replica import Replica
+
+
+class SagaLeader:
+    """The leader's work for durable sagas during one term."""
+
+    def __init__(self, node: HostingNode, log: "Replica", driver: PhaseTwoDriver) -> None:
+        self._node = node
+        self._log = log
+        self._driver = driver
+        self._runs = driver.machine.runs
+        self.scheduler = Scheduler(self._runs, driver.workers, node.clock.now_ms())
+        runs, scheduler = self._runs, self.scheduler  # A reference to this object would create a cycle through the driver.
+        driver.is_lingering = lambda gid: gid in runs.unfinished and scheduler.is_lingering(gid, node.clock.now_ms())
+        self._watchers: dict[str, list[str]] = {}
+        """The ids of the processes that wait for each unfinished run."""
+        self._planned_ms = 0
+        self._is_due_earlier = asyncio.Event()
+
+    def poll(self, worker: str, sagas: str, free_count: int, executing: str) -> PollResult:
+        """Handles a worker's poll. Its two lists are texts, because they can be longer than an array in a request."""
+        names, gids = sagas.split(maxsplit=SAGAS_MAX), executing.split(maxsplit=CONCURRENCY_MAX)
+        if len(names) > SAGAS_MAX or not 0 <= free_count <= CONCURRENCY_MAX - len(gids):
+            raise BadRequest(f"a worker can offer at most {SAGAS_MAX} sagas and execute at most {CONCURRENCY_MAX} runs")
+        limits = {saga: int(limit[:18]) if limit.isdecimal() else 0 for saga, _, limit in (name.partition("=") for name in names)}
+        now_ms, unix_ms = self._node.clock.now_ms(), self._node.unix_ms()
+        result = self.scheduler.on_poll(worker, limits, free_count, dict.fromkeys(gids), now_ms, unix_ms)
+        self._plan()
+        return result
+
+    def watch(self, process: str, gid: str) -> bool:
+        """Arranges for a process to be notified once the run is settled. Returns False if the process must read the run instead."""
+        run = self._runs.get(gid)
+        if run is None or run.is_settled or process not in self._driver.workers:
+            return False
+        self._watchers[gid] = [id for id in self._watchers.get(gid, ()) if id != process and id in self._driver.workers] + [process]
+        return True
+
+    def on_changed(self, old: Run | None, run: Run) -> None:
+        self.scheduler.on_changed(old, run, self._node.clock.now_ms(), self._node.unix_ms())
+        self._plan()
+        if run.is_settled:
+            for process in filter(None, map(self._driver.workers.get, self._watchers.pop(run.gid, ()))):
+                process.notify([pack(run._replace(arguments=b"", steps=(), signals=()).for_clients())])
+
+    def _plan(self) -> None:
+        if (next_ms := self.scheduler.next_ms) is not None and next_ms < self._planned_ms:
+            self._is_due_earlier.set()
+
+    async def run(self) -> None:
+        for gids in slices(list(self._runs.unfinished)):
+            for run in filter(None, map(self._runs.unfinished.get, gids)):
+                self.on_changed(None, run)
+            await asyncio.sleep(0)
+        now_ms = self._node.clock.now_ms
+        tick_ms = now_ms() + TICK_INTERVAL_MS
+        while True:
+            self._planned_ms = tick_ms if (next_ms := self.scheduler.next_ms) is None else min(next_ms, tick_ms)
+            self._is_due_earlier.clear()
+            await wait_until_set(self._is_due_earlier, max(1, self._planned_ms - now_ms()) / 1000)
+            if is_tick := now_ms() >= tick_ms:
+                tick_ms = now_ms() + TICK_INTERVAL_MS
+            wakeups = self.scheduler.poll(now_ms())
+            if wakeups or (is_tick and self._runs.ended):  # The retention of ended runs is measured on the log's clock.
+                with suppress(QuorateError):  # The scheduler repeats the wakeups.
+                    await self._log.propose(stamped(self._node.unix_ms(), pack(WakeRuns(wakeups).row)), timeout=CALL_TIMEOUT_S)
+                    if self._runs.has_expired(self._driver.machine.outcomes.clock.steady_ms):
+                        tick_ms = now_ms()
