@@ -7,7 +7,8 @@ import os
 from collections.abc import Sequence
 from functools import cache
 from importlib import import_module
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
+lazy from importlib.metadata import EntryPoint, entry_points, version
 
 import typer
 
@@ -19,9 +20,8 @@ from quorate.cli.plain_arguments import parse_plain
 from quorate.cluster.node.process.startup import resume_garbage_collection
 from quorate.errors import QuorateError
 from quorate.platforms import require_node_support, require_unix
-
-if TYPE_CHECKING:
-    from importlib.metadata import EntryPoint
+lazy from quorate.builds import build_name
+lazy from quorate.cluster.node.services import installed_services
 
 COMMANDS = {
     "cluster.local_cluster": ("up", "down"),
@@ -88,10 +88,6 @@ ROOT_SWITCHES = ("--version", "--help", "-h", "--install-completion", "--show-co
 
 def _show_version(asked: bool) -> None:
     if asked:
-        from importlib.metadata import version
-
-        from quorate.builds import build_name
-
         line(f"quorate {version('quorate')} ({build_name()})")
         raise typer.Exit
 
@@ -197,7 +193,7 @@ def add_module(app: typer.Typer, module: str) -> None:
     import_module(f"quorate.cli.{module}").add_to(app)
 
 
-def add_plugin(app: typer.Typer, point: "EntryPoint") -> None:
+def add_plugin(app: typer.Typer, point: EntryPoint) -> None:
     """Adds the subcommands of one entry point."""
     loaded = point.load()
     if isinstance(loaded, typer.Typer):
@@ -278,10 +274,6 @@ def complete_application() -> typer.Typer:
 @cache
 def add_plugins() -> None:
     """Adds the subcommands of installed packages and of services to the complete application."""
-    from importlib.metadata import entry_points
-
-    from quorate.cluster.node.services import installed_services
-
     app = complete_application()
     for point in entry_points(group=PLUGINS):
         add_plugin(app, point)
@@ -299,8 +291,6 @@ def _add_module_of(app: typer.Typer, name: str) -> bool:
     if module := next((module for module, names in COMMANDS.items() if name in names), None):
         add_module(app, module)
     else:
-        from importlib.metadata import entry_points
-
         for point in entry_points(name=name):
             if point.group in (PLUGINS, SERVICE_COMMANDS):
                 add_plugin(app, point)

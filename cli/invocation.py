@@ -4,27 +4,33 @@ The cluster is selected by --compose, --endpoints or --data or, failing those, b
 cluster, whose directory comes from QUORATE_LOCAL or from the default location. QUORATE_ENDPOINTS alone never selects a target for faults.
 """
 
+import json
 import os
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING
+lazy import asyncio
 
 from quorate import waits
 from quorate.cli import global_options, output
 from quorate.cli.exits import HintedError, UsageError
 from quorate.errors import NotLeader, QuorateError, Unavailable, Uncertain
 from quorate.platforms import new_fast_loop
-
-if TYPE_CHECKING:
-    from quorate.cluster.client import Client
-    from quorate.cluster.local import LocalCluster
-    from quorate.cluster.local.directory import ClusterRecord
-    from quorate.cluster.overview.view import View
-    from quorate.cluster.security.tls.credentials import Credentials
-    from quorate.cluster.targets import ComposeCluster, Target
+lazy from quorate.cluster.client import Client
+lazy from quorate.cluster.client.network import parse
+lazy from quorate.cluster.client.waits import report_waits
+lazy from quorate.cluster.config.loading import unknown_variables
+lazy from quorate.cluster.local import LocalCluster
+lazy from quorate.cluster.local.directory import ClusterRecord, Directory, NoLocalCluster
+lazy from quorate.cluster.overview import polling
+lazy from quorate.cluster.overview.diagnosis import healing_advice
+lazy from quorate.cluster.overview.view import View
+lazy from quorate.cluster.replicated_log import DEFAULT_GROUP
+lazy from quorate.cluster.security.tls.credentials import VARIABLES, Credentials
+lazy from quorate.cluster.targets import ComposeCluster, RemoteCluster, Target
+lazy from quorate.cluster.wire.tcp import join_address
 
 TIMEOUT_S = 5.0
 """The default value of --timeout. It is short enough for interactive use, but several times longer than an election takes."""
@@ -36,7 +42,8 @@ OTHER_TARGETS = (
     "select a Compose project with --compose; `chaos` also takes --endpoints and --proxy, but never QUORATE_ENDPOINTS without --proxy"
 )
 
-Connector = Callable[[str, float, bool, "Credentials"], "AbstractAsyncContextManager[Client]"]
+type _Project = ComposeCluster  # A dataclass would resolve the lazy import, but it leaves an alias alone.
+type Connector = Callable[[str, float, bool, Credentials], AbstractAsyncContextManager[Client]]
 """A function that opens a client.
 
 Its arguments are the endpoints, the operation timeout in seconds, a flag that restricts the client to those endpoints, and the credentials.
@@ -44,10 +51,7 @@ Its arguments are the endpoints, the operation timeout in seconds, a flag that r
 
 
 @asynccontextmanager
-async def connector(endpoints: str, timeout_s: float, only_given: bool, credentials: "Credentials") -> "AsyncIterator[Client]":
-    from quorate.cluster.client import Client
-    from quorate.cluster.client.waits import report_waits
-
+async def connector(endpoints: str, timeout_s: float, only_given: bool, credentials: Credentials) -> AsyncIterator[Client]:
     # Enter the client's context before connecting, so that Ctrl-C during the connection attempt also closes the client.
     async with Client(endpoints, timeout=timeout_s, only_given=only_given, credentials=credentials) as client:
         if waits.is_reporting():
@@ -66,7 +70,7 @@ class Invocation:
     timeout: float = TIMEOUT_S
     json: bool = False
     named_group: str | None = None
-    named_credentials: Mapping[str, str] = field(default_factory=dict)
+    named_credentials: Mapping[str, str] = frozendict()
     """The credential options from the command line, keyed by the field names of Credentials."""
     words: tuple[str, ...] = ()
     """The arguments of the command line, for advice that repeats the command."""
@@ -74,7 +78,7 @@ class Invocation:
     proxy: str | None = None
     backend: str | None = field(default=None, repr=False)
     """The value of --backend, which may contain a password. primitives/backend_selection.py interprets it."""
-    _project: "ComposeCluster | None" = None
+    _project: _Project | None = None
 
     def narrowed(
         self,
@@ -86,7 +90,7 @@ class Invocation:
         compose: bool = False,
         proxy: str | None = None,
         backend: str | None = None,
-    ) -> "Invocation":
+    ) -> Invocation:
         """Returns a copy with the subcommand's options applied. If the command line specifies a cluster both before and after the
         subcommand, the later option takes precedence.
         """
@@ -136,7 +140,7 @@ class Invocation:
 
     def report(self, document: output.Json, text: str) -> None:
         """Prints `document` as JSON if --json was given, and prints `text` otherwise."""
-        output.line(output.json_text(document) if self.json else text)
+        output.line(json.dumps(document) if self.json else text)
 
     def directory(self) -> Path:
         """Returns the directory of the local cluster."""
@@ -154,22 +158,16 @@ class Invocation:
             raise UsageError("this user has no home directory in which to store a local cluster; specify a directory with --data") from None
         return home / "quorate" / "local"
 
-    def local_cluster(self) -> "LocalCluster":
+    def local_cluster(self) -> LocalCluster:
         """Opens the local cluster. Any nodes started through it keep running after the command exits."""
-        from quorate.cluster.local import LocalCluster
-
         return LocalCluster.open(self.directory(), attached=False)
 
-    def target(self) -> "Target":
+    def target(self) -> Target:
         """Opens the cluster whose processes, links, disks and clocks the command acts on."""
         if self.compose:
             return self.compose_project()
         if self.endpoints or self.proxy:
-            from quorate.cluster.targets import RemoteCluster
-
             return RemoteCluster(self.resolve_endpoints(), proxy=self.proxy or "", credentials=self.credentials())
-        from quorate.cluster.local import NoLocalCluster
-
         self.refuse_credentials()
         if not self.data and self.hidden_local_cluster():
             output.error_line("warning: this command acts on the local cluster, and not on the one that QUORATE_ENDPOINTS names")
@@ -189,10 +187,8 @@ class Invocation:
             option = f"--{name.replace('_', '-')}"
             raise error(f"the global option {option} does not apply here, because a local cluster has its own administrator; omit {option}")
 
-    def compose_project(self) -> "ComposeCluster":
+    def compose_project(self) -> ComposeCluster:
         if self._project is None:
-            from quorate.cluster.targets import ComposeCluster
-
             self._project = ComposeCluster(credentials=self.credentials())
             self._project.wait_started()
             if warning := self._project.warning:
@@ -219,9 +215,7 @@ class Invocation:
             raise Unavailable(f"no node of the local cluster in {self.directory()} is running; start the cluster with `quorate up`")
         return ",".join(node.client for node in nodes.values())
 
-    def _local_record(self) -> "ClusterRecord":
-        from quorate.cluster.local.directory import Directory, NoLocalCluster
-
+    def _local_record(self) -> ClusterRecord:
         directory = Directory(self.directory())
         try:
             return directory.read()
@@ -231,14 +225,12 @@ class Invocation:
                 "nodes with --endpoints HOST:PORT,... or QUORATE_ENDPOINTS, or a Compose project with --compose"
             ) from None
 
-    def credentials(self) -> "Credentials":
+    def credentials(self) -> Credentials:
         """Returns the credentials to connect with.
 
         The sources, in order of precedence, are the flags, the environment and the local cluster. The certificate authority and the user
         identity are looked up independently, so they can come from different sources.
         """
-        from quorate.cluster.security.tls.credentials import VARIABLES, Credentials
-
         named = {VARIABLES[name]: value for name, value in self.named_credentials.items()}
         sources = [named, self.environment]
         if not (self.compose or self.named_endpoints()):
@@ -258,8 +250,6 @@ class Invocation:
         wrong cluster.
         """
         if any(name.startswith("QUORATE_") and name not in ("QUORATE_LOCAL", "QUORATE_GROUP") for name in self.environment):
-            from quorate.cluster.config.loading import unknown_variables
-
             for sentence in unknown_variables(self.environment):
                 output.error_line(f"warning: {sentence}")
 
@@ -272,40 +262,25 @@ class Invocation:
             return self.compose_project().addresses.get(name, "")
         if self.named_endpoints():
             return ""
-        from quorate.cluster.local.directory import Directory
-
         node = Directory(self.directory()).read().nodes.get(name)
         return node.client if node else ""
 
     def record_removed(self, name: str, *, removed: bool) -> None:
         """Records in the local cluster's directory that a node was added or removed. Only changes to the default group are recorded."""
-        from quorate.cluster.replicated_log import DEFAULT_GROUP
-
         if self.named_endpoints() or self.group not in ("", DEFAULT_GROUP):
             return
-        from quorate.cluster.local.directory import Directory
-
         Directory(self.directory()).record_removed(name, removed=removed)
 
-    def view(self, credentials: "Credentials") -> "View":
+    def view(self, credentials: Credentials) -> View:
         """Queries the status of each node of the selected cluster."""
-        from quorate.cluster.overview import polling
-
         if self.compose:
             return polling.view_target(self.target())
         if named := self.named_endpoints():
-            from quorate.cluster.client.network import parse
-            from quorate.cluster.wire.tcp import join_address
-
             return polling.view_endpoints([join_address(*each) for each in parse(named, credentials)], credentials)
-        from quorate.cluster.local.directory import Directory
-
         return polling.view_directory(Directory(self.directory()), credentials)
 
-    def _fault_hint(self, credentials: "Credentials") -> str:
+    def _fault_hint(self, credentials: Credentials) -> str:
         """Returns advice on the injected faults that are active, or an empty string. A test's connector has no nodes to query."""
-        from quorate.cluster.overview.diagnosis import healing_advice
-
         with suppress(QuorateError):
             if self.connect is connector and (advice := healing_advice(self.view(credentials))):
                 return advice[0].lower() + advice[1:].removesuffix(".")
@@ -317,8 +292,6 @@ class Invocation:
             return ""
         if self.named_endpoints():
             return "`quorate status` shows which nodes respond"
-        from quorate.cluster.local.directory import Directory
-
         try:
             nodes = Directory(self.directory()).read().remaining
         except QuorateError:
@@ -342,8 +315,6 @@ class Invocation:
 
     def hidden_local_cluster(self, *, is_starting: bool = False) -> str:
         """Returns a warning if the local cluster is running but QUORATE_ENDPOINTS names none of its nodes, or else an empty string."""
-        from quorate.cluster.local.directory import Directory
-
         named = self.environment.get("QUORATE_ENDPOINTS", "").strip()
         try:
             nodes = Directory(self.directory()).read().remaining.values()
@@ -354,14 +325,12 @@ class Invocation:
             return ""
         return f"QUORATE_ENDPOINTS is {named!r}, which is not the local cluster; run `unset QUORATE_ENDPOINTS` to use that cluster"
 
-    def with_client[T](self, work: "Callable[[Client], Awaitable[T]]", *, heavy: bool = False, only_named: bool = False) -> T:
+    def with_client[T](self, work: Callable[[Client], Awaitable[T]], *, heavy: bool = False, only_named: bool = False) -> T:
         """Connects a client, calls `work` with the client, closes the client, and returns the result of `work`.
 
         If `heavy` is true, the call runs on uvloop where that exists. It is faster than asyncio's event loop but slow to import. If
         `only_named` is true and the user specified endpoints, the client connects only to those endpoints.
         """
-        import asyncio
-
         endpoints = self.resolve_endpoints()
         only_given = only_named and self.named_endpoints() is not None
         credentials, has_connected = self.credentials(), False

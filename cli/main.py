@@ -8,20 +8,20 @@ import os
 import signal
 import sys
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from quorate.cluster.node.process.hangup import block_signal
 from quorate.cluster.node.process.startup import pause_garbage_collection
 from quorate.cluster.node.process.termination import exit_on_signals
-
-if TYPE_CHECKING:
-    from quorate.cli.invocation import Invocation
+lazy from quorate.cli.cluster.node_start import parse_plain, run_node
+lazy from quorate.cli.dispatch import run
+lazy from quorate.cli.exits import run_and_report
+lazy from quorate.cli.invocation import Invocation
 
 INTERRUPTED = 130
 """A copy of `Exit.INTERRUPTED`. Ctrl-C can arrive before the `exits` module has been imported."""
 
 
-def main(arguments: Sequence[str] | None = None, *, invocation: "Invocation | None" = None) -> int:
+def main(arguments: Sequence[str] | None = None, *, invocation: Invocation | None = None) -> int:
     """Runs one command and returns its exit code."""
     if arguments is None and sys.argv[1:2] == ["node"]:
         block_signal()  # This must precede the imports, which account for most of a node's startup time.
@@ -44,15 +44,9 @@ def main(arguments: Sequence[str] | None = None, *, invocation: "Invocation | No
         return INTERRUPTED
 
 
-def _run(words: list[str], invocation: "Invocation | None") -> int:
-    if words[:1] == ["node"]:
-        from quorate.cli.cluster.node_start import parse_plain, run_node
-        from quorate.cli.exits import run_and_report
-
-        if (options := parse_plain(words[1:])) is not None:
-            return run_and_report(lambda: run_node(options))
-    from quorate.cli.dispatch import run
-
+def _run(words: list[str], invocation: Invocation | None) -> int:
+    if words[:1] == ["node"] and (options := parse_plain(words[1:])) is not None:
+        return run_and_report(lambda: run_node(options))
     return run(words, invocation)
 
 

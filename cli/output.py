@@ -15,19 +15,20 @@ import re
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
+
+lazy from rich import box
+lazy from rich.console import Console, Group
+lazy from rich.live import Live
+lazy from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
+lazy from rich.table import Table
+lazy from rich.text import Text
 
 from quorate.text import escape_controls, visible
+lazy from quorate.cluster.kv_api.results import KeyValue
 
-if TYPE_CHECKING:
-    from rich.console import Console
-    from rich.table import Table
-    from rich.text import Text
-
-    from quorate.cluster.kv_api.results import KeyValue
-
-Json = str | int | float | bool | None | Sequence["Json"] | Mapping[str, "Json"]
-LiveView = Iterable["Text | Table"]
+type Json = str | int | float | bool | Sequence[Json] | Mapping[str, Json] | None
+type LiveView = Iterable[Text | Table]
 
 
 class Column(NamedTuple):
@@ -91,24 +92,9 @@ def discard_output() -> None:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
-def json_text(value: Json) -> str:
-    """Returns single-line JSON. Non-ASCII characters are escaped unless standard output can encode them as UTF-8."""
-    text = json.dumps(value, ensure_ascii=False)
-    if escape_controls(text) != text:
-        return json.dumps(value)  # The escapes that `write` would add are not valid JSON.
-    if text.isascii():
-        return text
-    encoding = (getattr(sys.stdout, "encoding", None) or "utf-8").lower().replace("_", "-")
-    try:
-        text.encode()  # JSON can escape an unpaired surrogate, but UTF-8 cannot encode it.
-    except UnicodeEncodeError:
-        return json.dumps(value)
-    return text if encoding in ("utf-8", "utf8") else json.dumps(value)
-
-
 def document(value: Json) -> None:
     """Prints a JSON document on one line."""
-    line(json_text(value))
+    line(json.dumps(value))
 
 
 def json_bytes(name: str, data: bytes) -> dict[str, Json]:
@@ -119,7 +105,7 @@ def json_bytes(name: str, data: bytes) -> dict[str, Json]:
         return {f"{name}_base64": base64.b64encode(data).decode("ascii")}
 
 
-def item_json(item: "KeyValue") -> dict[str, Json]:
+def item_json(item: KeyValue) -> dict[str, Json]:
     return {
         **json_bytes("key", item.key),
         **json_bytes("value", item.value),
@@ -147,11 +133,8 @@ def plain_table(columns: Sequence[Column], rows: Iterable[Sequence[str]], *, hea
     return "\n".join(lines)
 
 
-def rich_table(columns: Sequence[Column], rows: Iterable[Sequence[str]], styles: Iterable[str]) -> "Table":
+def rich_table(columns: Sequence[Column], rows: Iterable[Sequence[str]], styles: Iterable[str]) -> Table:
     """Builds a table for a terminal, with one style per row."""
-    from rich import box
-    from rich.table import Table
-
     table = Table(box=box.SIMPLE_HEAD, pad_edge=False, header_style="bold")
     for column in columns:
         # In a narrow terminal, text wraps to the next line, but numbers are never split.
@@ -169,16 +152,12 @@ def table(columns: Sequence[Column], rows: Sequence[Sequence[str]], styles: Sequ
         line(plain_table(columns, rows))
 
 
-def _console(*, stderr: bool = False) -> "Console":
-    from rich.console import Console
-
+def _console(*, stderr: bool = False) -> Console:
     return Console(stderr=stderr, markup=False, emoji=False, highlight=False)
 
 
-def styled(text: str, style: str = "") -> "Text":
+def styled(text: str, style: str = "") -> Text:
     """Returns text in a Rich style, such as "bold", for `live`."""
-    from rich.text import Text
-
     return Text(escape_controls(text), style=style)
 
 
@@ -193,9 +172,6 @@ def headline(label: str, style: str, rest: str) -> None:
 @contextmanager
 def live() -> Iterator[Callable[[LiveView], None]]:
     """Yields a function that replaces a live view with the given results of `styled` and `rich_table`."""
-    from rich.console import Group
-    from rich.live import Live
-
     view = Live(console=_console(), auto_refresh=False)
     try:
         view.start()
@@ -220,8 +196,6 @@ def progress(total: float, *, silent: bool) -> Iterator[ProgressCallback]:
     if silent or not sys.stderr.isatty():
         yield lambda done, words: None
         return
-    from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
-
     columns = (BarColumn(), TextColumn("{task.percentage:>3.0f} %"), TimeRemainingColumn(), TextColumn("{task.description}", markup=False))
     with Progress(*columns, console=_console(stderr=True), transient=True) as bars:
         task = bars.add_task("", total=total)

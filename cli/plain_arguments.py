@@ -6,15 +6,14 @@ same parameter declarations as Typer and never reports an error. Any command lin
 
 import re
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, get_args, get_type_hints
+from typing import Any, get_args, get_type_hints
 
-if TYPE_CHECKING:
-    from typer._click import Command
+lazy from typer._click import Command
 
 NUMBER_FORMS = {int: r"[0-9]{1,18}", float: r"[0-9]{1,9}(\.[0-9]{1,9})?"}
 
 
-def parse_plain(command: "Command", function: Callable[..., None], words: Sequence[str]) -> dict[str, object] | None:
+def parse_plain(command: Command, function: Callable[..., None], words: Sequence[str]) -> dict[str, object] | None:
     """Parses `words` into keyword arguments for `function`. Returns None if the words must be parsed by Typer instead.
 
     `command` is the command that Typer built from `function`.

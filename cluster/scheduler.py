@@ -53,7 +53,7 @@ _HEAVY_S: Final = LIGHT_S * (1 << CLASS_COUNT - 2)
 _NEW, _NODE = CLASS_COUNT, CLASS_COUNT + 1
 URGENT: Final = _NODE + 1
 """The class of lease renewals. A tunnel that forwards them never leaves it, and is served as its requests arrive."""
-_RENEWALS: Final = object()
+_RENEWALS: Final[object] = sentinel("_RENEWALS")
 
 
 class Share:
@@ -245,7 +245,7 @@ class Scheduler:
         end_s = self.work_s() + self._charged_s + STEP_S
         return end_s if end_s > self._batch_end_s else self._batch_end_s
 
-    def wake(self, waiter: "asyncio.Future[None]", work_s: float = 0.0) -> None:
+    def wake(self, waiter: asyncio.Future[None], work_s: float = 0.0) -> None:
         """Wakes the task that awaits `waiter`, and charges the running job for the task's work."""
         if not waiter.done():
             waiter.set_result(None)

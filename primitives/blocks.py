@@ -145,7 +145,7 @@ def _has_returned(owner: Hashable) -> bool:
     return isinstance(owner, FrameType) and opname[owner.f_code.co_code[owner.f_lasti]].startswith("RETURN_")
 
 
-_deferred: dict[FrameType, list["BlockCancellation"]] = {}
+_deferred: dict[FrameType, list[BlockCancellation]] = {}
 """The cancellations that are waiting for a generator to be resumed, keyed by the generator's frame."""
 
 
@@ -162,7 +162,7 @@ class BlockCancellation:
     _message: str | None = None
     _poll: asyncio.TimerHandle | None = None
 
-    def __init__(self, task: "asyncio.Task[object] | None" = None, *, may_yield: bool = True) -> None:
+    def __init__(self, task: asyncio.Task[object] | None = None, *, may_yield: bool = True) -> None:
         """Prepares to cancel the `async with` block that is being entered.
 
         Pass the current task as `task` to save a lookup. Pass `may_yield=False` to skip the search for an enclosing generator.
@@ -211,7 +211,7 @@ class BlockCancellation:
                 _deferred.setdefault(generator, []).append(self)
             self._poll = asyncio.get_running_loop().call_later(poll_s, self._cancel_or_defer, POLL_BACKOFF_S.after(poll_s))
 
-    def _other_task(self, generator: FrameType) -> "asyncio.Task[object]":
+    def _other_task(self, generator: FrameType) -> asyncio.Task[object]:
         """Returns the task that is advancing the generator.
 
         An awaitable written in C can make it impossible to tell which task that is. The method then returns the task that entered the
@@ -219,7 +219,7 @@ class BlockCancellation:
         """
         return next((task for task in asyncio.all_tasks() if _awaits(task, generator)), self._task)
 
-    def _cancel(self, task: "asyncio.Task[object]") -> None:
+    def _cancel(self, task: asyncio.Task[object]) -> None:
         self._stop_deferring()
         if task is not self._task:
             self._task, self._cancelling = task, task.cancelling()
@@ -269,7 +269,7 @@ def watch_stream() -> StreamWatch:
     return StreamWatch(is_stream=task is not None and _enclosing_generator(task) is not None)
 
 
-def _enclosing_generator(task: "asyncio.Task[object]") -> FrameType | None:
+def _enclosing_generator(task: asyncio.Task[object]) -> FrameType | None:
     """Returns the innermost async generator frame of the running task. Generators that implement context managers are ignored."""
     frame: FrameType | None = sys._getframe(2)
     root = getattr(task.get_coro(), "cr_frame", None)
@@ -296,7 +296,7 @@ def _is_awaiting(generator: FrameType) -> bool:
     return code[offset] == opmap["RESUME"] and code[offset + 1] & 3 == 3
 
 
-def _awaits(task: "asyncio.Task[object]", generator: FrameType) -> bool:
+def _awaits(task: asyncio.Task[object], generator: FrameType) -> bool:
     """Returns True if a suspended task is awaiting the generator, directly or indirectly."""
     awaited: object = None if task.done() else task.get_coro()
     while awaited is not None:

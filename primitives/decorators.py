@@ -76,7 +76,7 @@ class Policy(ABC):
         """
         return cast("Callable[P, R]", _decorate(self._layers(), function))
 
-    def _layers(self) -> Sequence["Policy"]:
+    def _layers(self) -> Sequence[Policy]:
         """Returns the policies to apply, from the outermost to the innermost."""
         return (self,)
 
@@ -85,7 +85,7 @@ class Policy(ABC):
         if getattr(self, "name", None) == "":
             self.name = name_of(function)
 
-    def _for_function(self, function: Function) -> "Policy":
+    def _for_function(self, function: Function) -> Policy:
         """Returns the policy to apply to this function."""
         return self
 

@@ -70,7 +70,7 @@ class TimeoutScope:
 
     cancellation: BlockCancellation | None = None
     """The object that cancels the `async with` block on timeout, or None while the block is not running."""
-    enclosing: "TimeoutScope | None" = None
+    enclosing: TimeoutScope | None = None
 
 
 innermost_timeout: ContextVar[TimeoutScope | None] = ContextVar("quorate_innermost_timeout", default=None)

@@ -4,7 +4,9 @@ The leader makes rate limit decisions in memory and notifies the next holder of 
 """
 
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING
+
+lazy from aiohttp.web import RouteDef
+lazy from pydantic import BaseModel
 
 from quorate.cluster.http.caller import CALLER
 from quorate.cluster.kv.keyvalue import KeyValueMachine
@@ -14,17 +16,14 @@ from quorate.cluster.wire.permissions import ANY_USER, Permission
 from quorate.cluster.wire.rpc import Method
 from quorate.primitives.backends.keys.handover.rpc_methods import LockMethods
 from quorate.primitives.ratelimit.owner import METHOD, OwnedLimits
-
-if TYPE_CHECKING:
-    from aiohttp.web import RouteDef
-    from pydantic import BaseModel
+lazy from quorate.primitives.coordination.lock_page import fact, route
 
 
 class PrimitivesService(Service):
     name = "primitives"
     http_modules = ("quorate.primitives.coordination.lock_page",)
 
-    def __init__(self, node: HostingNode, settings: "BaseModel") -> None:
+    def __init__(self, node: HostingNode, settings: BaseModel) -> None:
         super().__init__(node, settings)
         self._limits = OwnedLimits(node)
         self._locks = LockMethods(node)
@@ -32,9 +31,7 @@ class PrimitivesService(Service):
     def methods(self) -> Mapping[str, Method]:
         return {METHOD: self._limits.method(), **self._locks.methods()}
 
-    def routes(self) -> "Iterable[RouteDef]":
-        from quorate.primitives.coordination.lock_page import route
-
+    def routes(self) -> Iterable[RouteDef]:
         return [route(self.node)]
 
     def needs_of_route(self, method: str, path: str) -> Iterable[Permission]:
@@ -44,8 +41,6 @@ class PrimitivesService(Service):
         return ANY_USER
 
     def facts(self) -> Iterable[StatusLine]:
-        from quorate.primitives.coordination.lock_page import fact
-
         for replica in self.node.replicas:
             if replica.group == DEFAULT_GROUP and isinstance(replica.machine, KeyValueMachine):
                 yield fact(replica.machine, CALLER.get())

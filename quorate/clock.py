@@ -19,13 +19,12 @@ from datetime import UTC, datetime, timedelta
 from functools import cached_property, partial
 from heapq import heappop, heappush
 from itertools import count
-from typing import TYPE_CHECKING, Any, Protocol, cast
+from typing import Any, Protocol, cast
 from weakref import WeakSet
+lazy import asyncio
+lazy from asyncio import AbstractEventLoop, get_running_loop
 
 from quorate.errors import BadRequest
-
-if TYPE_CHECKING:
-    from asyncio import AbstractEventLoop
 
 NS_PER_MS, NS_PER_S = 1_000_000, 1_000_000_000
 TIMEOUT_S_MAX = 24 * 3600.0
@@ -48,7 +47,7 @@ perf_counter_ns = time.perf_counter_ns
 thread_time = time.thread_time
 
 _skipped_ms = _wall_skipped_ms = 0
-adopted_loops: "WeakSet[AbstractEventLoop]" = WeakSet()
+adopted_loops: WeakSet[AbstractEventLoop] = WeakSet()
 """The event loops that have been passed to `adopt`."""
 
 
@@ -84,7 +83,7 @@ def restore_wall_clock() -> None:
     _wall_skipped_ms = 0
 
 
-def adopt(loop: "AbstractEventLoop") -> None:
+def adopt(loop: AbstractEventLoop) -> None:
     """Makes the clock of one of asyncio's own loops follow `skip` and ignore freezegun. The clock continues from its current reading."""
     if loop not in adopted_loops:
         adopted_loops.add(loop)
@@ -92,7 +91,7 @@ def adopt(loop: "AbstractEventLoop") -> None:
         loop.time = lambda: origin_s + monotonic() + _skipped_ms / 1000  # type: ignore[method-assign]
 
 
-def unfrozen(loop: "AbstractEventLoop") -> "AbstractEventLoop":
+def unfrozen(loop: AbstractEventLoop) -> AbstractEventLoop:
     """Returns an application's loop, after adopting it if freezegun could stop its timers. A loop with its own clock is left alone."""
     if "freezegun" in sys.modules and getattr(loop.time, "__module__", None) == "asyncio.base_events":
         adopt(loop)
@@ -161,8 +160,6 @@ class LoopTiming:
     """Implements Timing and PreciseTiming with the timers of the running event loop. It reads the boot clock by default."""
 
     def __init__(self, clock: Clock | None = None) -> None:
-        from asyncio import get_running_loop
-
         self._running_loop = get_running_loop
         self.now_ms: Callable[[], int] = (clock or BootClock()).now_ms
         self.now_ns = ns_reader(clock)
@@ -178,7 +175,7 @@ class LoopTiming:
         return self._first_loop.call_later(max(0, when_ns - self.now_ns()) / NS_PER_S, callback)
 
     @cached_property
-    def _first_loop(self) -> "AbstractEventLoop":
+    def _first_loop(self) -> AbstractEventLoop:
         """The event loop that was running when `call_at` was first called.
 
         The loop is cached because looking it up costs a system call. This is safe for the fault injection proxy, which has only one loop
@@ -321,8 +318,6 @@ def sleep_blocking(seconds: float) -> None:
 
 async def sleep(timing: Timing, delay_ms: int) -> None:
     """Suspends the calling task for `delay_ms`. Cancelling the task also cancels the timer."""
-    import asyncio
-
     woken: asyncio.Future[None] = asyncio.get_running_loop().create_future()
     timer = timing.call_later(delay_ms, lambda: None if woken.done() else woken.set_result(None))
     try:

@@ -27,7 +27,7 @@ from math import ceil
 from typing import ClassVar, NoReturn
 
 Detail = str | int | float | bytes | bool | None
-REGISTRY: dict[str, type["QuorateError"]] = {}
+REGISTRY: dict[str, type[QuorateError]] = {}
 
 
 class QuorateError(Exception):

@@ -10,6 +10,8 @@ from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any, Protocol
 
+lazy import structlog
+
 from quorate.text import escape_controls
 
 LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
@@ -20,7 +22,7 @@ _is_embedded: ContextVar[bool] = ContextVar("quorate_is_in_program", default=Fal
 class Logger(Protocol):
     """The part of structlog's interface that Quorate uses."""
 
-    def bind(self, **fields: object) -> "Logger": ...
+    def bind(self, **fields: object) -> Logger: ...
 
     def debug(self, event: str, **fields: object) -> None: ...
 
@@ -36,8 +38,6 @@ def configure(node: str, *, form: str = "auto", level: str = "info") -> None:
 
     `form` is "human", "json" or "auto". With "auto", the output is human-readable on a terminal and JSON otherwise.
     """
-    import structlog
-
     human = form == "human" or (form == "auto" and sys.stderr.isatty())
     renderer: structlog.typing.Processor = structlog.dev.ConsoleRenderer() if human else structlog.processors.JSONRenderer()
     structlog.configure(
@@ -86,8 +86,6 @@ def logger() -> Logger:
     """
     if _is_embedded.get():
         return application_logger()
-    import structlog
-
     made: Logger = structlog.get_logger()
     return made
 

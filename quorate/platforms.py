@@ -11,12 +11,13 @@ import os
 import signal
 import stat
 import sys
-from typing import TYPE_CHECKING
+lazy import asyncio
+lazy import ctypes
+lazy import fcntl
+
+lazy import uvloop
 
 from quorate.errors import UnsupportedPlatform
-
-if TYPE_CHECKING:
-    from asyncio import AbstractEventLoop, BaseTransport
 
 USE_DOCKER = (
     "start a cluster in Docker by running `docker compose up --build --detach` in a checkout of Quorate, and connect to "
@@ -47,16 +48,12 @@ def lock_file(fd: int, *, wait: bool, shared: bool = False) -> None:
     """Locks an open file until it is closed. Raises BlockingIOError if the file is already locked and `wait` is false."""
     require_node_support()  # Only nodes and local clusters lock files.
     if sys.platform != "win32":
-        import fcntl
-
         fcntl.flock(fd, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | (0 if wait else fcntl.LOCK_NB))
 
 
 def unlock_file(fd: int) -> None:
     """Releases a file's lock, also for the forked children that have not closed their copy of the descriptor."""
     if sys.platform != "win32":
-        import fcntl
-
         fcntl.flock(fd, fcntl.LOCK_UN)
 
 
@@ -73,30 +70,39 @@ def permissions_of_others(mode: int) -> int:
     return 0 if sys.platform == "win32" else mode & stat.S_IRWXO
 
 
-def new_fast_loop() -> "AbstractEventLoop":
+def new_fast_loop() -> asyncio.AbstractEventLoop:
     """Returns a new uvloop event loop. On Windows, for which uvloop does not exist, it returns asyncio's default event loop."""
-    try:
-        from uvloop import new_event_loop
-    except ImportError:
-        import asyncio
-
+    if sys.platform == "win32":
         return asyncio.new_event_loop()
-    return new_event_loop()
+    else:
+        return uvloop.new_event_loop()
 
 
-def ignore_undeliverable_datagrams(transport: "BaseTransport") -> None:
+def ignore_undeliverable_datagrams(transport: asyncio.BaseTransport) -> None:
     """Keeps a UDP transport receiving after it has sent a datagram to a closed port.
 
     Windows reports such a datagram as an error of the next receive call, and asyncio's default event loop then stops reading from the
     socket for good (CPython issue 127057). `socket.ioctl` does not accept the control codes that switch these reports off.
     """
     if sys.platform == "win32":
-        from ctypes import WinDLL, byref, c_size_t, c_uint32, sizeof
-
-        control = WinDLL("ws2_32").WSAIoctl
-        handle, is_reported, returned_bytes = c_size_t(transport.get_extra_info("socket").fileno()), c_uint32(False), c_uint32()
+        control = ctypes.WinDLL("ws2_32").WSAIoctl
+        handle, is_reported, returned_bytes = (
+            ctypes.c_size_t(transport.get_extra_info("socket").fileno()),
+            ctypes.c_uint32(False),
+            ctypes.c_uint32(),
+        )
         for code in SIO_UDP_CONNRESET, SIO_UDP_NETRESET:
-            control(handle, c_uint32(code), byref(is_reported), sizeof(is_reported), None, 0, byref(returned_bytes), None, None)
+            control(
+                handle,
+                ctypes.c_uint32(code),
+                ctypes.byref(is_reported),
+                ctypes.sizeof(is_reported),
+                None,
+                0,
+                ctypes.byref(returned_bytes),
+                None,
+                None,
+            )
 
 
 def is_own_file(path: os.PathLike[str]) -> bool:

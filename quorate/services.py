@@ -2,7 +2,8 @@
 
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
-from typing import TYPE_CHECKING
+
+lazy from typer import Context
 
 from quorate.cluster.http.samples import Distribution, Sample
 from quorate.cluster.node.services import HostingNode, Service, ServicePort, StatusLine
@@ -10,13 +11,9 @@ from quorate.cluster.replica.life_cycle import ReplicaState
 from quorate.cluster.wire.permissions import ADMINISTRATOR, ANY_USER, ANYBODY, OPERATOR, Permission, Verb, audited
 from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.protocols.core import Clock, Entry, MemoryUse, StateMachine
-
-if TYPE_CHECKING:
-    from typer import Context
-
-    from quorate.cli.invocation import Invocation
-    from quorate.cluster.client import Client
-    from quorate.cluster.replica.replica import Replica
+lazy from quorate.cli.invocation import Invocation
+lazy from quorate.cluster.client import Client
+lazy from quorate.cluster.replica.replica import Replica
 
 __all__ = [
     "ADMINISTRATOR",
@@ -44,7 +41,7 @@ __all__ = [
 ]
 
 
-def with_client[T](context: "Context", work: "Callable[[Client], Awaitable[T]]", *, timeout: float = 5.0) -> T:
+def with_client[T](context: Context, work: Callable[[Client], Awaitable[T]], *, timeout: float = 5.0) -> T:
     """Runs a coroutine function with a connected client, on behalf of a subcommand of `quorate`.
 
     The client connects to the cluster and group that the command line selects, and is closed afterwards. If connecting or `work` raises a

@@ -38,7 +38,7 @@ CLAIMED = "quorate_claimed"
 
 _aborts: WeakKeyDictionary[Any, bool] = WeakKeyDictionary()
 """The drivers' connections that lead to a pooler. The value is False while the application needs cancel requests on one."""
-_guards: "WeakKeyDictionary[object, CancelGuard]" = WeakKeyDictionary()
+_guards: WeakKeyDictionary[object, CancelGuard] = WeakKeyDictionary()
 
 
 def read_from_primary(session: object) -> None:
@@ -127,7 +127,7 @@ class CancelGuard:
         event.listen(engine, "handle_error", self._on_error)
 
     @classmethod
-    def of(cls, engine: Engine) -> "CancelGuard":
+    def of(cls, engine: Engine) -> CancelGuard:
         """Returns the engine's guard. An engine without one is the application's, and gets one."""
         return _guards.get(engine.dialect) or cls(engine, is_own=False)
 

@@ -6,13 +6,14 @@ Invariant: Alembic is used only if the application has imported it.
 import sys
 from collections.abc import Callable
 from functools import cache
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+lazy from alembic import util
+lazy from alembic.autogenerate import comparators
+lazy from alembic.operations.ops import DropTableOp, UpgradeOps
 
 from quorate.inputs.arguments import require
 from quorate.logs import application_logger
-
-if TYPE_CHECKING:
-    from alembic.operations.ops import UpgradeOps
 
 CONTENTS = {
     "quorate_branches": "the database's identity and the records of its branches",
@@ -64,17 +65,12 @@ def guard_autogenerate() -> None:
 
 @cache
 def _register_comparator() -> None:
-    from alembic import util
-    from alembic.autogenerate import comparators
-
     # Before Alembic 1.18, comparators have no priority and run in the order of their registration.
     options: dict[str, Any] = {"priority": util.DispatchPriority.LAST} if hasattr(util, "DispatchPriority") else {}
     comparators.dispatch_for("schema", **options)(_keep_tables)
 
 
-def _keep_tables(context: object, upgrade: "UpgradeOps", schemas: object) -> Any:
-    from alembic.operations.ops import DropTableOp
-
+def _keep_tables(context: object, upgrade: UpgradeOps, schemas: object) -> Any:
     if kept := {each.table_name for each in upgrade.ops if isinstance(each, DropTableOp)} & TABLES:
         upgrade.ops[:] = [each for each in upgrade.ops if getattr(each, "table_name", None) not in kept]  # This keeps their indexes too.
         application_logger().warning(

@@ -11,12 +11,13 @@ import sys
 from collections.abc import Iterable, Iterator, Mapping, MutableMapping
 from contextlib import contextmanager
 from functools import lru_cache
-from typing import TYPE_CHECKING, Literal, Self
+from typing import Literal, Self
 from urllib.parse import parse_qsl, urlencode
 
-if TYPE_CHECKING:
-    from opentelemetry.context import Context
-    from opentelemetry.trace import Tracer, TracerProvider
+lazy from opentelemetry import baggage, context, propagate, trace
+lazy from opentelemetry.context import Context
+lazy from opentelemetry.trace import NoOpTracer, ProxyTracer, StatusCode, Tracer, TracerProvider, get_current_span, set_span_in_context
+lazy from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 Attributes = Mapping[str, str | int]
 Parent = str | Mapping[str, str] | None
@@ -33,7 +34,7 @@ class Span:
     carried = ""
     """This span's context, in the form that the function `carried` returns."""
 
-    def child(self, operation: str, target: str, branch: str) -> "Span":
+    def child(self, operation: str, target: str, branch: str) -> Span:
         """Starts the span of a branch under this transaction's span, whichever span is current."""
         return self
 
@@ -59,9 +60,7 @@ NO_SPAN = Span()
 
 
 class _OpenTelemetrySpan(Span):
-    def __init__(self, tracer: "Tracer", name: str, attributes: Attributes, parent: "Context | None", kind: str = "INTERNAL") -> None:
-        from opentelemetry import trace
-
+    def __init__(self, tracer: Tracer, name: str, attributes: Attributes, parent: Context | None, kind: str = "INTERNAL") -> None:
         creation = trace.get_current_span(parent).get_span_context()
         links = [trace.Link(creation)] if kind in ("CLIENT", "CONSUMER") and creation.is_valid else []
         self._tracer = tracer
@@ -82,8 +81,6 @@ class _OpenTelemetrySpan(Span):
             self.inner.set_attribute(attribute, value)
 
     def activate(self) -> None:
-        from opentelemetry import context
-
         self.outer, self.is_active = context.get_current(), True
         context.attach(context.set_value(_KEY, self, self._context))
 
@@ -95,8 +92,6 @@ class _OpenTelemetrySpan(Span):
         if not self.inner.is_recording():
             return
         if error is not None and not isinstance(error, GeneratorExit):
-            from opentelemetry.trace import StatusCode
-
             self.inner.set_attribute("error.type", error if isinstance(error, str) else type(error).__qualname__)
             self.inner.set_status(StatusCode.ERROR, str(error))
             if isinstance(error, Exception):
@@ -124,8 +119,6 @@ def request_span(name: str, attributes: Attributes, caller: str) -> Span:
     """
     if (tracer := _tracer()) is None:
         return NO_SPAN
-    from opentelemetry.trace import get_current_span, set_span_in_context
-
     theirs = _extract(caller)
     is_other_trace = _trace_id(theirs) not in (0, _trace_id(None))
     return _OpenTelemetrySpan(tracer, name, attributes, set_span_in_context(get_current_span(theirs)) if is_other_trace else None)
@@ -140,8 +133,6 @@ def request_baggage(headers: Iterable[tuple[str, str]]) -> Iterator[None]:
     if _tracer() is None:
         yield
         return
-    from opentelemetry import baggage, context
-
     fields: dict[str, str] = {}
     for name, text in headers:
         key = name.lower()
@@ -177,12 +168,10 @@ def message_span(
     return _OpenTelemetrySpan(tracer, f"{operation} {topic}", attributes, _extract(parent), kind)
 
 
-def carried(context: "Context | None" = None) -> str:
+def carried(context: Context | None = None) -> str:
     """Returns the W3C trace context of the current span as a URL query string, or an empty string. It contains no baggage."""
     if _tracer() is None:
         return ""
-    from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
-
     fields: dict[str, str] = {}
     TraceContextTextMapPropagator().inject(fields, context)
     text = urlencode(fields)
@@ -192,8 +181,6 @@ def carried(context: "Context | None" = None) -> str:
 def inject(headers: MutableMapping[str, str]) -> None:
     """Adds the headers of the application's propagators for the current span. Existing headers are kept."""
     if _tracer() is not None:
-        from opentelemetry import propagate
-
         fields: dict[str, str] = {}
         propagate.inject(fields)
         for name, value in fields.items():
@@ -203,41 +190,32 @@ def inject(headers: MutableMapping[str, str]) -> None:
 def restore() -> None:
     """Removes the spans that have been deactivated, here or elsewhere, from the context of the calling task or thread."""
     if _tracer() is not None and not sys.is_finalizing():  # A generator may be closed when imports no longer work.
-        from opentelemetry import context, trace
-
         while isinstance(own := context.get_value(_KEY), _OpenTelemetrySpan):
             if own.is_active or trace.get_current_span() is not own.inner:
                 return
             context.attach(own.outer)
 
 
-def _trace_id(context: "Context | None") -> int:
+def _trace_id(context: Context | None) -> int:
     """Returns the id of the trace in a context, or in the current one for None. The id is 0 if there is no trace."""
-    from opentelemetry.trace import get_current_span
-
     return get_current_span(context).get_span_context().trace_id
 
 
-def _extract(parent: Parent) -> "Context | None":
+def _extract(parent: Parent) -> Context | None:
     if parent is None:
         return None
-    from opentelemetry import context, propagate
-    from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
-
     if isinstance(parent, str):
         return TraceContextTextMapPropagator().extract(dict(parse_qsl(parent)), context.Context())
     return propagate.extract({name: str(value) for name, value in parent.items()}, context.Context())
 
 
-def _tracer() -> "Tracer | None":
+def _tracer() -> Tracer | None:
     # The function is also missing while another thread is still importing the module.
     get_provider = getattr(sys.modules.get("opentelemetry.trace"), "get_tracer_provider", None)
     return None if get_provider is None else _tracer_of(get_provider())
 
 
 @lru_cache(maxsize=1)
-def _tracer_of(provider: "TracerProvider") -> "Tracer | None":
-    from opentelemetry.trace import NoOpTracer, ProxyTracer
-
+def _tracer_of(provider: TracerProvider) -> Tracer | None:
     tracer = provider.get_tracer("quorate")
     return None if isinstance(tracer, NoOpTracer | ProxyTracer) else tracer

@@ -119,7 +119,7 @@ async def write_continuously(client: Client, written: list[tuple[str, float]]) -
             written.append((key, time.perf_counter()))
 
 
-async def wait_for_writes(written: list[tuple[str, float]], *, more_than: int, writing: "asyncio.Task[None]") -> None:
+async def wait_for_writes(written: list[tuple[str, float]], *, more_than: int, writing: asyncio.Task[None]) -> None:
     deadline = time.perf_counter() + DEADLINE_S
     while len(written) <= more_than:
         if writing.done():

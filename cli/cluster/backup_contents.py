@@ -1,6 +1,6 @@
 """Describes the contents of a backup, for the commands that create and restore one."""
 
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -9,9 +9,7 @@ from quorate.cli.exits import UsageError
 from quorate.cli.output import Json
 from quorate.cluster.replicated_log import ACCESS_GROUP
 from quorate.text import counted
-
-if TYPE_CHECKING:
-    from quorate.cluster.backup.contents import BackupContents
+lazy from quorate.cluster.backup.contents import BackupContents
 
 STDIO = "-"
 FileArgument = Annotated[
@@ -30,7 +28,7 @@ def choice_of_users(with_users: bool, without_users: bool) -> bool | None:
 
 
 def warn_of_missing(
-    contents: "BackupContents",
+    contents: BackupContents,
     no_users_reason: str = "it was created with --without-users, without permission to read them, or by an older release",
 ) -> None:
     """Warns about groups that are missing from the backup. The warnings go to standard error, so they are visible even with --json or a
@@ -46,10 +44,10 @@ def warn_of_missing(
             output.error_line(f"warning: the backup lacks the cluster's group {group}. After a restore, that group will be empty")
 
 
-def contents_json(contents: "BackupContents") -> dict[str, Json]:
+def contents_json(contents: BackupContents) -> dict[str, Json]:
     counts: dict[str, Json] = {"user_count": contents.user_count, "role_count": contents.role_count}
     return {"users": contents.users.value, **counts, "missing_groups": [*contents.missing_groups]}
 
 
-def accounts(contents: "BackupContents") -> str:
+def accounts(contents: BackupContents) -> str:
     return f"{counted(contents.user_count, 'user')} and {counted(contents.role_count, 'role')}"

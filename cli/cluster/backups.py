@@ -9,10 +9,13 @@ from contextlib import ExitStack
 from dataclasses import replace
 from io import BytesIO
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, BinaryIO
+from typing import Annotated, BinaryIO
+lazy import asyncio
+lazy from datetime import UTC, datetime
 
 import typer
 from typer.core import TyperGroup
+lazy from typer._click import Context
 
 from quorate.cli import output
 from quorate.cli.cluster.backup_contents import STDIO, FileArgument, accounts, choice_of_users, contents_json, warn_of_missing
@@ -25,15 +28,21 @@ from quorate.cluster.wire.permissions import Verb
 from quorate.errors import Forbidden
 from quorate.inputs.files import exists
 from quorate.text import counted
-
-if TYPE_CHECKING:
-    from typer._click import Context
-
-    from quorate.cluster.backup.contents import BackupContents
-    from quorate.cluster.backup.disk import DiskBackupResult
-    from quorate.cluster.backup.merging import MergeChoice
-    from quorate.cluster.backup.verification import VerifiedBackup
-    from quorate.cluster.client import Client
+lazy from quorate.clock import unix_ms
+lazy from quorate.cluster.backup import merging, verification
+lazy from quorate.cluster.backup.contents import BackupContents
+lazy from quorate.cluster.backup.disk import DiskBackupResult, take_from_disk
+lazy from quorate.cluster.backup.files import new_file
+lazy from quorate.cluster.backup.merging import MergeChoice
+lazy from quorate.cluster.backup.rescue import Source, rescue, take_from_single
+lazy from quorate.cluster.backup.taking import report_done, take
+lazy from quorate.cluster.backup.verification import VerifiedBackup
+lazy from quorate.cluster.client import Client
+lazy from quorate.cluster.config.loading import load
+lazy from quorate.cluster.local.directory import Directory
+lazy from quorate.cluster.node.services import settings_of_services
+lazy from quorate.cluster.storage import errors
+lazy from quorate.cluster.storage.errors import DamagedBackup
 
 CHUNK_TIMEOUT_S = 10.0
 """The default timeout for receiving each chunk of a replication group's state. Even a busy node sends a chunk within milliseconds."""
@@ -49,7 +58,7 @@ COLUMNS = (Column("GROUP"), Column("MACHINE"), Column("INDEX", number=True), Col
 class _DefaultToCreateGroup(TyperGroup):
     """A command group that treats `quorate backup FILE` as `quorate backup create FILE`."""
 
-    def parse_args(self, ctx: "Context", args: list[str]) -> list[str]:
+    def parse_args(self, ctx: Context, args: list[str]) -> list[str]:
         if args and args[0] not in (*self.commands, *ctx.help_option_names):
             args = ["create", *args]
         return super().parse_args(ctx, args)
@@ -136,7 +145,7 @@ def create(
     invocation = replace(invocation, timeout=timeout)
     users = choice_of_users(with_users, without_users)
 
-    def write_to(opened: BinaryIO, before_secrets: Callable[[], None] = lambda: None) -> "BackupContents":
+    def write_to(opened: BinaryIO, before_secrets: Callable[[], None] = lambda: None) -> BackupContents:
         if data is not None:
             taken = _take_from_disk(
                 data, config, opened, accept_loss=accept_loss, with_users=not without_users, before_secrets=before_secrets
@@ -168,15 +177,12 @@ def create(
         if contents.has_secrets:
             output.error_line(f"The backup contains users and roles, {SECRETS_NOTICE}")
     else:
-        from quorate.cluster.backup.files import new_file
-        from quorate.cluster.backup.verification import verify
-
         with new_file(Path(file).absolute()) as new:
             write_to(new)
             new.seek(0)
             if sys.platform != "win32":
                 os.nice(NICENESS)
-            made = verify(new.read, file)
+            made = verification.verify(new.read, file)
         _show(file, made, json=invocation.json)
         contents = made.contents
     warn_of_missing(contents, "--without-users was given")
@@ -204,8 +210,6 @@ def _protect_standard_output() -> None:
 
 
 def _report_done(invocation: Invocation, node: str | None) -> None:
-    from quorate.cluster.backup.taking import report_done
-
     try:
         invocation.with_client(lambda client: report_done(client, node))
     except HintedError:
@@ -216,15 +220,7 @@ def _report_done(invocation: Invocation, node: str | None) -> None:
 
 def _take_from_disk(
     data: Path, config: Path | None, file: BinaryIO, *, accept_loss: bool, with_users: bool, before_secrets: Callable[[], None]
-) -> "BackupContents":
-    from quorate.clock import unix_ms
-    from quorate.cluster.backup.disk import take_from_disk
-    from quorate.cluster.backup.rescue import Source, rescue, take_from_single
-    from quorate.cluster.config.loading import load
-    from quorate.cluster.local.directory import Directory
-    from quorate.cluster.node.services import settings_of_services
-    from quorate.cluster.storage import errors
-
+) -> BackupContents:
     if exists(Directory(data).record_path) and not exists(data / "identity.json"):
         raise UsageError(
             f"{data} contains a local cluster, but here --data names the directory of one node, such as {data / 'n1/data'}. To back up "
@@ -253,7 +249,7 @@ def _take_from_disk(
     return found.contents
 
 
-def _report(taken: "DiskBackupResult") -> "BackupContents":
+def _report(taken: DiskBackupResult) -> BackupContents:
     """Describes a backup of a disk on standard error, because the backup itself may be going to standard output."""
     omissions = [f"the end of the log of {taken.node} is missing, so the backup would lack its last writes"] if taken.is_incomplete else []
     require_complete(omissions, "back up another node, or add --accept-loss", has_acted=False)
@@ -272,17 +268,12 @@ def _report(taken: "DiskBackupResult") -> "BackupContents":
 
 def _take(
     invocation: Invocation, file: BinaryIO, node: str | None, *, with_users: bool, before_secrets: Callable[[], None]
-) -> "BackupContents":
-    import asyncio
-
-    from quorate.clock import unix_ms
-    from quorate.cluster.backup.taking import take
-
+) -> BackupContents:
     async def write(data: bytes) -> None:
         # Write in a thread, so that the connection is still serviced while a slow reader blocks the pipe.
         await asyncio.to_thread(file.write, data)
 
-    async def work(client: "Client") -> "BackupContents":
+    async def work(client: Client) -> BackupContents:
         return await take(
             client,
             write,
@@ -324,9 +315,6 @@ def merge(
 
     - `quorate backup merge merged.backup n2.backup n3.backup`
     """
-    from quorate.cluster.backup import merging, verification
-    from quorate.cluster.backup.files import new_file
-
     if STDIO in (out, *files):
         raise UsageError(
             "`quorate backup merge` requires files and does not accept `-` (standard input or output), because it reads each input "
@@ -361,9 +349,6 @@ def verify(file: FileArgument, json: JsonOption = False) -> None:
     - `quorate backup verify cluster.backup`
     - `gzip -dc cluster.backup.gz | quorate backup verify -`
     """
-    from quorate.cluster.backup import verification
-    from quorate.cluster.storage.errors import DamagedBackup
-
     try:
         if file == STDIO:
             found = verification.verify(sys.stdin.buffer.read, "standard input")
@@ -377,10 +362,8 @@ def verify(file: FileArgument, json: JsonOption = False) -> None:
     warn_of_missing(found.contents)
 
 
-def _show(name: str, backup: "VerifiedBackup", *, json: bool, choices: "Mapping[str, MergeChoice] | None" = None) -> None:
+def _show(name: str, backup: VerifiedBackup, *, json: bool, choices: Mapping[str, MergeChoice] | None = None) -> None:
     """Prints a summary of a backup. For a merged backup, `choices` records which file each group came from."""
-    from datetime import UTC, datetime
-
     header, groups = backup.header, backup.groups
     taken = datetime.fromtimestamp(header.taken_unix_ms / 1000, UTC)
     if json:
@@ -411,7 +394,7 @@ def _show(name: str, backup: "VerifiedBackup", *, json: bool, choices: "Mapping[
         output.line(f"It contains {accounts(backup.contents)}, {secrets}")
 
 
-def _source(choice: "MergeChoice") -> dict[str, Json]:
+def _source(choice: MergeChoice) -> dict[str, Json]:
     return {"from": choice.taken.file, "node": choice.taken.node, "diverging": [other.file for other in choice.diverging]}
 
 

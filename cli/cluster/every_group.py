@@ -6,23 +6,20 @@ already been changed.
 """
 
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING
 
 from quorate.cli.exits import HintedError, Unfinished
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.errors import QuorateError
-
-if TYPE_CHECKING:
-    from quorate.cluster.client import Client
-    from quorate.cluster.client.status import MemberStatus
-    from quorate.protocols.core import Member
+lazy from quorate.cluster.client import Client
+lazy from quorate.cluster.client.status import MemberStatus
+lazy from quorate.protocols.core import Member
 
 PROGRESS_CHECK_TIMEOUT_S = 3.0
 """The timeout of the query that checks whether a failed change was partly applied. It is much longer than an election takes."""
 
 
 async def in_every_group[T](
-    client: "Client", only: str, change: "Callable[[Client], Awaitable[T]]", is_done: "Callable[[Client], Awaitable[bool]]"
+    client: Client, only: str, change: Callable[[Client], Awaitable[T]], is_done: Callable[[Client], Awaitable[bool]]
 ) -> T:
     """Applies a change to every replication group that still needs it, according to `is_done`.
 
@@ -51,7 +48,7 @@ async def in_every_group[T](
     return result
 
 
-async def replace_everywhere(client: "Client", only: str, name: str, timeout_s: float) -> "Member":
+async def replace_everywhere(client: Client, only: str, name: str, timeout_s: float) -> Member:
     """Replaces a member whose disk was lost, and returns the re-added member. `only` is the group that the user specified, if any.
 
     In each group, the member is first removed and then added again. If an attempt is interrupted after the removal, the next attempt
@@ -59,7 +56,7 @@ async def replace_everywhere(client: "Client", only: str, name: str, timeout_s: 
     """
     found: dict[str, MemberStatus] = {}
 
-    async def change(group: "Client") -> "Member":
+    async def change(group: Client) -> Member:
         members = {member.name: member for member in await group.members()}
         if name in found and name not in members:
             # An earlier attempt removed the member and was then interrupted.
@@ -74,7 +71,7 @@ async def replace_everywhere(client: "Client", only: str, name: str, timeout_s: 
                 raise
             raise await _replacement_error(group, members[name], error, min(PROGRESS_CHECK_TIMEOUT_S, timeout_s)) from None
 
-    async def is_done(group: "Client") -> bool:
+    async def is_done(group: Client) -> bool:
         member = next((member for member in await group.members() if member.name == name), None)
         if member is None:
             return False
@@ -84,7 +81,7 @@ async def replace_everywhere(client: "Client", only: str, name: str, timeout_s: 
     return await in_every_group(client, only, change, is_done)
 
 
-async def _replacement_error(client: "Client", old: "MemberStatus", error: QuorateError, check_timeout_s: float) -> Exception:
+async def _replacement_error(client: Client, old: MemberStatus, error: QuorateError, check_timeout_s: float) -> Exception:
     """Returns the error to report for a failed replacement, after checking whether the member has already been removed."""
     name = old.name
     add = f"`quorate member add {name} --client {old.client_address}{'' if old.voter or old.promote else ' --learner'}`"

@@ -1,6 +1,6 @@
 """`quorate leader`: shows the leader and transfers leadership."""
 
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -9,10 +9,8 @@ from quorate.cli.exits import Exit, ExitWith
 from quorate.cli.invocation import Invocation
 from quorate.cli.options import common_options
 from quorate.cluster.replicated_log import DEFAULT_GROUP
-
-if TYPE_CHECKING:
-    from quorate.cluster.client import Client
-    from quorate.cluster.client.status import NodeStatus
+lazy from quorate.cluster.client import Client
+lazy from quorate.cluster.client.status import NodeStatus
 
 TRANSFER_TIMEOUT_S = 30.0
 """The default timeout of a leadership transfer. It allows time for the target node to catch up."""
@@ -62,7 +60,7 @@ def transfer(
     - `quorate leader transfer n2`
     """
 
-    async def work(client: "Client") -> "NodeStatus":
+    async def work(client: Client) -> NodeStatus:
         await client.transfer_leadership(to=to)
         return await client.status()
 

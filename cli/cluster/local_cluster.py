@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from types import FrameType
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -27,10 +27,14 @@ from quorate.clock import monotonic, sleep_blocking
 from quorate.cluster.overview.polling import view_local, view_started
 from quorate.platforms import existing_signals
 from quorate.text import counted, visible
-
-if TYPE_CHECKING:
-    from quorate.cluster.local import LocalCluster
-    from quorate.cluster.local.directory import Directory
+lazy from quorate.cli.cluster.backup_contents import choice_of_users
+lazy from quorate.cli.cluster.seeding import create_from
+lazy from quorate.cluster.config.settings import UNSAFE
+lazy from quorate.cluster.etcd.service import MISSING_EXTRA, has_extra
+lazy from quorate.cluster.local import LocalCluster, NoLocalCluster
+lazy from quorate.cluster.local.directory import Directory, LocalError, checked_settings
+lazy from quorate.cluster.security.tls.credentials import files_of
+lazy from quorate.inputs.values import merged
 
 NODES_DEFAULT = 3
 ENGINE_DEFAULT = "raft"
@@ -124,9 +128,6 @@ def up(
     if source is None:
         cluster = create()
     else:
-        from quorate.cli.cluster.backup_contents import choice_of_users
-        from quorate.cli.cluster.seeding import create_from
-
         cluster = create_from(source, path, create, users=choice_of_users(with_users, without_users))
     if detach and cluster.directory.is_up_lock_held():
         cluster.directory.acquire_up_lock()  # This raises an error that names the process holding the lock.
@@ -146,8 +147,6 @@ def up(
 
 
 def _require_etcd_extra() -> None:
-    from quorate.cluster.etcd.service import MISSING_EXTRA, has_extra
-
     if not has_extra():
         raise UsageError(f"--etcd: {MISSING_EXTRA}")
 
@@ -162,11 +161,7 @@ def _open_or_create(
     proxied: bool,
     tls: bool,
     etcd: bool,
-) -> "LocalCluster":
-    from quorate.cluster.local import LocalCluster, NoLocalCluster
-    from quorate.cluster.local.directory import checked_settings
-    from quorate.inputs.values import merged
-
+) -> LocalCluster:
     wanted = checked_settings(settings)
     try:
         cluster = LocalCluster.open(path, attached=attached)
@@ -208,13 +203,11 @@ def _open_or_create(
 
 
 def _warn(engine: str, write_line: Callable[[str], None]) -> None:
-    from quorate.cluster.config.settings import UNSAFE
-
     if (unsafe := UNSAFE.get(engine)) is not None:
         write_line(f"warning: {unsafe}")
 
 
-def _start(cluster: "LocalCluster") -> None:
+def _start(cluster: LocalCluster) -> None:
     began = monotonic()
     started = cluster.ensure_running()
     if not started:
@@ -225,7 +218,7 @@ def _start(cluster: "LocalCluster") -> None:
     output.line(f"Ready after {monotonic() - began:.1f} s.")
 
 
-def _started_json(cluster: "LocalCluster") -> dict[str, Json]:
+def _started_json(cluster: LocalCluster) -> dict[str, Json]:
     started = cluster.ensure_running()
     _wait_ready(cluster, started)
     return {
@@ -241,13 +234,13 @@ def _started_json(cluster: "LocalCluster") -> dict[str, Json]:
     }
 
 
-def _wait_ready(cluster: "LocalCluster", started: Sequence[str]) -> None:
+def _wait_ready(cluster: LocalCluster, started: Sequence[str]) -> None:
     """Waits until the started nodes are ready. Skips nodes that are still waiting to be added to the cluster."""
     if initial := [name for name in started if not cluster.record.nodes[name].join]:
         cluster.wait_ready(*initial)
 
 
-def _next_steps(path: Path, cluster: "LocalCluster", invocation: Invocation) -> str:
+def _next_steps(path: Path, cluster: LocalCluster, invocation: Invocation) -> str:
     default = Invocation(environment=invocation.environment).directory()
     where = "" if path == default else f" --data {shlex.quote(_short(path))}"
     variables = {"QUORATE_ENDPOINTS": cluster.endpoints, **cluster.credentials.as_environment()}
@@ -264,15 +257,13 @@ def _next_steps(path: Path, cluster: "LocalCluster", invocation: Invocation) -> 
     return f"{steps}\nFault proxy between the nodes: http://{proxy.control} (docs/testing/fault-proxy.md)" if proxy is not None else steps
 
 
-def _etcd_urls(cluster: "LocalCluster") -> str:
+def _etcd_urls(cluster: LocalCluster) -> str:
     scheme = "https" if cluster.credentials.authority else "http"
     return ",".join(f"{scheme}://{address}" for address in cluster.etcd_endpoints)
 
 
-def _etcdctl(cluster: "LocalCluster") -> str:
+def _etcdctl(cluster: LocalCluster) -> str:
     """Returns the start of an etcdctl command that reaches the cluster as its administrator."""
-    from quorate.cluster.security.tls.credentials import files_of
-
     words = ["etcdctl", f"--endpoints={_etcd_urls(cluster)}"]
     if (files := files_of(cluster.credentials)) is not None:
         paths = {"cacert": files.authority, "cert": files.certificate, "key": files.key}
@@ -287,7 +278,7 @@ def _short(path: Path) -> str:
         return str(path)
 
 
-def _run(cluster: "LocalCluster", hint: str) -> None:
+def _run(cluster: LocalCluster, hint: str) -> None:
     """Starts the cluster, shows its status until a signal arrives, and then stops the cluster."""
     with _stop_on_signals():
         try:
@@ -316,7 +307,7 @@ def _stop_on_signals() -> Iterator[None]:
             signal.signal(number, handler)
 
 
-def _stop(cluster: "LocalCluster") -> None:
+def _stop(cluster: LocalCluster) -> None:
     for number in STOP_SIGNALS:
         signal.signal(number, signal.SIG_IGN)
     with contextlib.suppress(OSError):  # The terminal may have been closed.
@@ -327,7 +318,7 @@ def _stop(cluster: "LocalCluster") -> None:
         output.line(f"Stopped. The data is kept in {cluster.directory.path}; run `quorate up` to resume.")
 
 
-def _show_live(cluster: "LocalCluster", hint: str) -> None:
+def _show_live(cluster: LocalCluster, hint: str) -> None:
     record = cluster.record
     heading = f"{record.cluster}: {counted(len(record.remaining), 'node')}, {record.engine}, in {cluster.directory.path}"
     if not sys.stdout.isatty():
@@ -344,7 +335,7 @@ def _show_live(cluster: "LocalCluster", hint: str) -> None:
             sleep_blocking(overview.REFRESH_S)
 
 
-def _reap(cluster: "LocalCluster") -> None:
+def _reap(cluster: LocalCluster) -> None:
     for name in cluster.names:
         cluster.exit_code(name)
 
@@ -364,9 +355,6 @@ def down(
     - `quorate down`
     - `quorate down --wipe --yes`
     """
-    from quorate.cluster.local import LocalCluster
-    from quorate.cluster.local.directory import Directory
-
     path = invocation.directory()
     if wipe and not yes:
         if invocation.json or not sys.stdin.isatty():
@@ -395,9 +383,7 @@ def down(
         output.line(f"Removed {path}.")
 
 
-def _readable(directory: "Directory") -> bool:
-    from quorate.cluster.local.directory import LocalError, NoLocalCluster
-
+def _readable(directory: Directory) -> bool:
     try:
         directory.read()
     except NoLocalCluster:
@@ -407,10 +393,8 @@ def _readable(directory: "Directory") -> bool:
     return True
 
 
-def _terminate_foreground_up(directory: "Directory") -> None:
+def _terminate_foreground_up(directory: Directory) -> None:
     """Terminates the `quorate up` process that is running in another terminal, and waits until that process has stopped the nodes."""
-    from quorate.cluster.local.directory import LocalError
-
     holder = directory.up_lock_holder()
     if holder:
         with contextlib.suppress(ProcessLookupError):

@@ -4,15 +4,19 @@ import os
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
+lazy import tomllib
 
 from quorate.cli.cluster.node_start import parse_settings
 from quorate.cli.exits import UsageError, require_complete
 from quorate.units import LENGTH_MAX
-
-if TYPE_CHECKING:
-    from quorate.cluster.local import LocalCluster
-    from quorate.cluster.local.directory import Settings
+lazy from quorate.cluster.config.address_checks import address_problem
+lazy from quorate.cluster.config.loading import load
+lazy from quorate.cluster.config.setting_values import Converter
+lazy from quorate.cluster.config.settings import GROUPS_MAX, NodeConfig
+lazy from quorate.cluster.local import LocalCluster
+lazy from quorate.cluster.local.directory import ClusterRecord, NodeRecord, Settings, node_settings
+lazy from quorate.cluster.node.security import check_exposure
+lazy from quorate.cluster.node.services import settings_of_services
 
 FAULT_SETTINGS = ("faults.files=true", "faults.admin=true")
 MANAGED_SETTINGS = {
@@ -28,9 +32,6 @@ MANAGED_SETTINGS = {
 
 def requested(settings: Sequence[str], groups: str | None, *, faults: bool) -> dict[str, object]:
     """Returns the settings of --set, --groups and --faults, with the types that a `ClusterRecord` stores. `check` validates them."""
-    from quorate.cluster.config.setting_values import Converter
-    from quorate.cluster.config.settings import NodeConfig
-
     chosen = Converter().convert(NodeConfig, parse_settings([*(FAULT_SETTINGS if faults else ()), *settings]))
     given = {*chosen, *(f"{name}.{inner}" for name, section in chosen.items() for inner in _mapping(section))}
     for name in given & MANAGED_SETTINGS.keys():
@@ -42,8 +43,6 @@ def requested(settings: Sequence[str], groups: str | None, *, faults: bool) -> d
 
 def _groups(words: str) -> dict[str, object]:
     """Returns the groups that `--groups` specifies, each with empty settings."""
-    from quorate.cluster.config.settings import GROUPS_MAX
-
     if not words.strip().isdecimal():
         return {name: {} for name in re.split(r"\s*,\s*|\s+", words.strip())}
     if len(words) > LENGTH_MAX or int(words) > GROUPS_MAX:
@@ -55,10 +54,8 @@ def _mapping(value: object) -> Mapping[str, object]:
     return value if isinstance(value, Mapping) else {}
 
 
-def require_effect(cluster: "LocalCluster", wanted: "Settings") -> None:
+def require_effect(cluster: LocalCluster, wanted: Settings) -> None:
     """Refuses settings that a node would not get, because it overrides them or is already running with others."""
-    import tomllib
-
     for name, node in cluster.record.remaining.items():
         overridden = [f"{name} has its own value of {each}" for each in _differences(wanted, node.settings, absent_differs=False)]
         require_complete(overridden, f"omit that setting, or change it in {cluster.directory.record_path}", has_acted=False)
@@ -77,14 +74,8 @@ def _differences(wanted: Mapping[str, object], found: Mapping[str, object], *, a
             yield name
 
 
-def check(settings: "Settings", engine: str) -> None:
+def check(settings: Settings, engine: str) -> None:
     """Validates the settings, so that a mistake is reported before any node starts."""
-    from quorate.cluster.config.address_checks import address_problem
-    from quorate.cluster.config.loading import load
-    from quorate.cluster.local.directory import ClusterRecord, NodeRecord, node_settings
-    from quorate.cluster.node.security import check_exposure
-    from quorate.cluster.node.services import settings_of_services
-
     sample = ClusterRecord("local", engine, {"n1": NodeRecord(1, "127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3")}, dict(settings))
     config = load(None, node_settings(sample, "n1", Path(os.devnull)), settings_of_services())
     check_exposure(config)

@@ -1,6 +1,8 @@
 """`quorate logs`: shows the logs of the nodes of a local or Compose cluster, merged by timestamp."""
 
+import json
 from typing import Annotated
+lazy from json import loads
 
 import typer
 
@@ -9,6 +11,7 @@ from quorate.cli.exits import UsageError
 from quorate.cli.invocation import Invocation
 from quorate.cli.options import common_options
 from quorate.clock import sleep_blocking
+lazy from quorate.cluster.targets import logs as files
 
 FOLLOW_INTERVAL_S = 0.1
 """The polling interval of --follow. It is short enough that users notice no delay."""
@@ -34,8 +37,6 @@ def logs(
     - `quorate logs n2 --lines 100`
     - `quorate logs --follow`
     """
-    from quorate.cluster.targets import logs as files
-
     target = invocation.target()
     known = target.names
     for node in nodes or ():
@@ -62,14 +63,12 @@ def as_json(node: str, text: str) -> str:
     """Returns a log line as JSON. Any other text, such as a line of a traceback, is wrapped in a JSON object together with the
     node name.
     """
-    from json import loads
-
     try:
         if isinstance(fields := loads(text), dict):
-            return text if text.isprintable() else output.json_text(fields)
+            return text if text.isprintable() else json.dumps(fields)
     except ValueError:
         pass
-    return output.json_text({"node": node, "event": text})
+    return json.dumps({"node": node, "event": text})
 
 
 def add_to(app: typer.Typer) -> None:

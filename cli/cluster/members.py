@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 from itertools import chain, repeat
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -13,11 +13,9 @@ from quorate.cli.invocation import Invocation
 from quorate.cli.options import common_options
 from quorate.cli.output import Column, Json
 from quorate.cluster.replicated_log import DEFAULT_GROUP
-
-if TYPE_CHECKING:
-    from quorate.cluster.client import Client
-    from quorate.cluster.client.status import MemberStatus, NodeStatus
-    from quorate.protocols.core import Member
+lazy from quorate.cluster.client import Client
+lazy from quorate.cluster.client.status import MemberStatus, NodeStatus
+lazy from quorate.protocols.core import ForcePrimary, Member
 
 CHANGE_TIMEOUT_S = 30.0
 """The default timeout of a membership change. It allows time for a majority to commit the change."""
@@ -68,7 +66,7 @@ def list_members(invocation: Invocation) -> None:
     - `quorate member list`
     """
 
-    async def work(client: "Client") -> "tuple[tuple[MemberStatus, ...], NodeStatus]":
+    async def work(client: Client) -> tuple[tuple[MemberStatus, ...], NodeStatus]:
         return await client.members(), await client.status()
 
     members, status = invocation.with_client(work)
@@ -95,17 +93,17 @@ def list_members(invocation: Invocation) -> None:
     output.table(COLUMNS, rows)
 
 
-def _role(member: "MemberStatus") -> str:
+def _role(member: MemberStatus) -> str:
     if member.voter:
         return "voter"
     return "learner, promotion pending" if member.promote else "learner"
 
 
-def _state(member: "MemberStatus") -> str:
+def _state(member: MemberStatus) -> str:
     return "silent" if member.active is False else member.state or ""
 
 
-def _member_json(member: "MemberStatus", *, leads: bool) -> dict[str, Json]:
+def _member_json(member: MemberStatus, *, leads: bool) -> dict[str, Json]:
     return {
         "name": member.name,
         "number": member.number,
@@ -169,15 +167,15 @@ def join(
     client: str,
     promote: bool,
     force: bool = False,
-) -> "Member":
+) -> Member:
     """Queries the new node for its identity, and adds the node to the cluster with the next unused numeric member ID."""
 
-    async def work(cluster: "Client") -> "Member":
+    async def work(cluster: Client) -> Member:
         identity, forced = await cluster.identity(client), _force_by_group(force)
         if identity.node != name:
             raise UsageError(f"the node at {client} is named {identity.node!r}, not {name!r}")
 
-        async def change(group: "Client") -> "Member":
+        async def change(group: Client) -> Member:
             return await group.add_member(
                 name,
                 storage=identity.storage,
@@ -187,7 +185,7 @@ def join(
                 force=next(forced),
             )
 
-        async def is_done(group: "Client") -> bool:
+        async def is_done(group: Client) -> bool:
             return any(member.name == name and member.storage == identity.storage for member in await group.members())
 
         return await in_every_group(cluster, invocation.group, change, is_done)
@@ -195,11 +193,11 @@ def join(
     return invocation.with_client(work)
 
 
-def added_json(member: "Member") -> dict[str, Json]:
+def added_json(member: Member) -> dict[str, Json]:
     return {"name": member.name, "number": member.number, "storage": member.storage, "promote": member.promote}
 
 
-def _show_added(member: "Member", invocation: Invocation) -> None:
+def _show_added(member: Member, invocation: Invocation) -> None:
     if invocation.json:
         output.document(added_json(member))
     elif member.promote:
@@ -222,11 +220,11 @@ def promote(invocation: Invocation, name: NameArgument, force: ForceOption = Fal
     - `quorate member promote n4`
     """
 
-    async def work(client: "Client") -> None:
+    async def work(client: Client) -> None:
         forced = _force_by_group(force)
         await in_every_group(client, invocation.group, lambda group: group.promote_member(name, force=next(forced)), is_done)
 
-    async def is_done(group: "Client") -> bool:
+    async def is_done(group: Client) -> bool:
         return any(member.name == name and member.voter for member in await group.members())
 
     invocation.with_client(work)
@@ -258,8 +256,6 @@ def promote_by_hand(
             "promote-by-hand loses every acknowledged write that this node has not received; if the primary is healthy, use "
             "`quorate leader transfer`; otherwise confirm with --lose-writes"
         )
-    from quorate.protocols.core import ForcePrimary
-
     invocation.with_client(lambda client: client.reconfigure(ForcePrimary(name), timeout=invocation.timeout))
     invocation.report(
         {"name": name, "primary": True},
@@ -280,11 +276,11 @@ def remove(invocation: Invocation, name: NameArgument, force: ForceOption = Fals
     - `quorate member remove n4`
     """
 
-    async def work(client: "Client") -> None:
+    async def work(client: Client) -> None:
         forced = _force_by_group(force)
         await in_every_group(client, invocation.group, lambda group: group.remove_member(name, force=next(forced)), is_done)
 
-    async def is_done(group: "Client") -> bool:
+    async def is_done(group: Client) -> bool:
         return all(member.name != name for member in await group.members())
 
     invocation.with_client(work)
@@ -320,7 +316,7 @@ def move(
     if not peer and not client:
         raise UsageError(f"a new address for {name} is required: specify --peer HOST:PORT, --client HOST:PORT, or both")
 
-    async def work(cluster: "Client") -> None:
+    async def work(cluster: Client) -> None:
         await cluster.group(DEFAULT_GROUP).move_member(name, peer_address=peer, client_address=client)
         # The other groups would be updated automatically, but the next command may depend on them.
         for group in map(cluster.group, sorted(set((await cluster.status()).groups) - {DEFAULT_GROUP})):

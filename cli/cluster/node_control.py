@@ -2,7 +2,7 @@
 
 import signal
 from dataclasses import replace
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -14,10 +14,11 @@ from quorate.cli.options import common_options
 from quorate.clock import monotonic
 from quorate.text import counted
 from quorate.waits import waiting_for
-
-if TYPE_CHECKING:
-    from quorate.cluster.local import LocalCluster
-    from quorate.cluster.targets import Target
+lazy from quorate.cli.cluster.members import added_json, join
+lazy from quorate.cluster.local import LocalCluster, NotReady
+lazy from quorate.cluster.targets import Target
+lazy from quorate.cluster.targets.target import OPERATOR_ACTION_MARKER
+lazy from quorate.errors import QuorateError, Unavailable
 
 SIGNALS = {name.name.removeprefix("SIG"): name for name in signal.Signals}
 START_TIMEOUT_S = 30.0
@@ -73,11 +74,8 @@ def start(
         require_complete([absent], "the members that have a container are running", has_acted=True)
 
 
-def _wait(cluster: "Target", node: str, timeout_s: float) -> None:
+def _wait(cluster: Target, node: str, timeout_s: float) -> None:
     """Waits until the node is ready. Raises NotReady early if the node reports that it is waiting for an operator's command."""
-    from quorate.cluster.local import NotReady
-    from quorate.cluster.targets.target import OPERATOR_ACTION_MARKER
-
     deadline = monotonic() + timeout_s
     while True:
         try:
@@ -93,19 +91,14 @@ def _wait(cluster: "Target", node: str, timeout_s: float) -> None:
                 raise NotReady(f"{node} is not ready after {timeout_s:g} s: {error.message.partition(': ')[2]}") from None
 
 
-def _detail(cluster: "Target", node: str) -> str:
-    from quorate.errors import QuorateError
-
+def _detail(cluster: Target, node: str) -> str:
     try:
         return cluster.status(node).ready_detail
     except QuorateError:
         return ""
 
 
-def _start_new(invocation: Invocation, cluster: "LocalCluster", *, promote: bool) -> None:
-    from quorate.cli.cluster.members import added_json, join
-    from quorate.errors import Unavailable
-
+def _start_new(invocation: Invocation, cluster: LocalCluster, *, promote: bool) -> None:
     # Check the cluster before creating the node, so that nothing changes if the node cannot be added.
     invocation.resolve_endpoints()
     if cluster.leader() is None:
@@ -165,7 +158,7 @@ def kill(
         output.document({"signal": name, "nodes": chosen})
 
 
-def _signal(cluster: "Target", node: str, name: str) -> str:
+def _signal(cluster: Target, node: str, name: str) -> str:
     """Sends the signal, waits for it to take effect, and returns a message for the user."""
     match name:
         case "KILL":
@@ -179,7 +172,7 @@ def _signal(cluster: "Target", node: str, name: str) -> str:
             return f"Sent SIG{name} to {node}."
 
 
-def _resolve_node(cluster: "Target", node: str) -> str:
+def _resolve_node(cluster: Target, node: str) -> str:
     if node not in cluster.names and node != "leader":
         raise UsageError(f"there is no node named {node!r}; specify `leader` or one of {', '.join(cluster.names)}")
     if node != "leader":

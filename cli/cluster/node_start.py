@@ -5,17 +5,21 @@ including invalid ones, are parsed by Typer and nodes.py, which then call this m
 """
 
 from collections.abc import Mapping, Sequence
+from importlib import import_module
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from quorate.cli.exits import UsageError
 from quorate.cluster.node.capacity.memory_limits import conserve_thread_memory
 from quorate.cluster.node.process.startup import hiding_module
 from quorate.cluster.node.process.termination import exit_when_stdin_closes
 from quorate.platforms import require_node_support
-
-if TYPE_CHECKING:
-    from quorate.cluster.config.loading import LoadedConfig
+lazy from quorate.cluster.config.address_checks import reachability_problems
+lazy from quorate.cluster.config.loading import LoadedConfig, load_with_origin
+lazy from quorate.cluster.config.setting_values import parse_toml
+lazy from quorate.cluster.node.process.main import run
+lazy from quorate.cluster.node.security import check_start
+lazy from quorate.cluster.node.services import listeners_of_services, settings_of_services
 
 SETTING_PARTS_MAX = 8
 
@@ -55,14 +59,11 @@ def parse_plain(words: Sequence[str]) -> NodeOptions | None:
     return options
 
 
-def load_config(options: NodeOptions) -> "LoadedConfig":
+def load_config(options: NodeOptions) -> LoadedConfig:
     """Loads the configuration from the file, the environment and the flags. Raises ConfigError or UsageError if a setting is invalid."""
     flags = dict(parse_settings(options.settings))
     if options.data:
         flags["data"] = options.data
-    from quorate.cluster.config.loading import load_with_origin
-    from quorate.cluster.node.services import listeners_of_services, settings_of_services
-
     return load_with_origin(options.config, flags, settings_of_services(), listeners_of_services)
 
 
@@ -74,11 +75,7 @@ def run_node(options: NodeOptions) -> int:
         exit_when_stdin_closes()
     # If Rich and Pygments are available, structlog imports them to render tracebacks. A node logs plain tracebacks and needs neither.
     with hiding_module("rich"):
-        import structlog  # noqa: F401
-    from quorate.cluster.config.address_checks import reachability_problems
-    from quorate.cluster.node.process.main import run
-    from quorate.cluster.node.security import check_start
-
+        import_module("structlog")
     config, location, soft_errors = load_config(options)
     check_start(config)
     location.check()
@@ -111,8 +108,6 @@ def parse_settings(settings: Sequence[str]) -> Mapping[str, object]:
 
 
 def _value(text: str) -> object:
-    from quorate.cluster.config.setting_values import parse_toml
-
     try:
         value = parse_toml(f"value = {text}")["value"]
     except ValueError:

@@ -2,16 +2,21 @@
 
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
 from quorate.cli import output
 from quorate.cli.cluster.node_start import NodeOptions, load_config, run_node
 from quorate.cli.exits import ExitWith, UsageError
-
-if TYPE_CHECKING:
-    from quorate.cluster.config.loading import LoadedConfig
+lazy from quorate.cluster.config.address_checks import reachability_problems
+lazy from quorate.cluster.config.loading import LoadedConfig, unknown_variables
+lazy from quorate.cluster.config.settings import ConfigError
+lazy from quorate.cluster.node.process.main import check_log_file
+lazy from quorate.cluster.node.process.systemd import unit
+lazy from quorate.cluster.node.security import check_start
+lazy from quorate.cluster.node.services import make_machine
+lazy from quorate.cluster.peers.member_discovery import member_file_problems
 
 
 def add_to(app: typer.Typer) -> None:
@@ -66,9 +71,7 @@ def node(
         raise ExitWith(run_node(options))
 
 
-def _unit(file: Path | None, loaded: "LoadedConfig") -> str:
-    from quorate.cluster.node.process.systemd import unit
-
+def _unit(file: Path | None, loaded: LoadedConfig) -> str:
     config = loaded.config
     if file is None:
         raise UsageError("--print-unit requires --config FILE, because the systemd unit refers to that file")
@@ -82,16 +85,8 @@ def _unit(file: Path | None, loaded: "LoadedConfig") -> str:
     return unit(Path(sys.argv[0]).absolute(), file, data=config.data, node=config.node, cluster=config.cluster, user="quorate")
 
 
-def _check(loaded: "LoadedConfig") -> None:
+def _check(loaded: LoadedConfig) -> None:
     """Validates the settings and prints a confirmation. Raises an error that lists the problems if the settings are invalid."""
-    from quorate.cluster.config.address_checks import reachability_problems
-    from quorate.cluster.config.loading import unknown_variables
-    from quorate.cluster.config.settings import ConfigError
-    from quorate.cluster.node.process.main import check_log_file
-    from quorate.cluster.node.security import check_start
-    from quorate.cluster.node.services import make_machine
-    from quorate.cluster.peers.member_discovery import member_file_problems
-
     config = loaded.config
     found = [*loaded.soft_errors, *reachability_problems(config), *member_file_problems(config.discover), *unknown_variables()]
     try:

@@ -5,7 +5,7 @@ import sys
 from contextlib import ExitStack
 from io import BytesIO
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, BinaryIO
+from typing import Annotated, BinaryIO
 
 import typer
 
@@ -14,9 +14,12 @@ from quorate.cli.exits import UsageError
 from quorate.cli.options import JsonOption
 from quorate.cli.output import Column, Json
 from quorate.errors import QuorateError
-
-if TYPE_CHECKING:
-    from quorate.cluster.backup.rescue import Rescue
+lazy from quorate.clock import unix_ms
+lazy from quorate.cluster.backup import files, rescue, restoring, verification
+lazy from quorate.cluster.backup.contents import UserInclusion
+lazy from quorate.cluster.backup.rescue import Rescue
+lazy from quorate.cluster.config.loading import load
+lazy from quorate.cluster.node.services import settings_of_services
 
 COLUMNS = (Column("GROUP"), Column("INDEX", number=True), Column("REVISION", number=True), Column("FROM"))
 GROUPS_SHOWN = 8
@@ -58,12 +61,6 @@ def recover(
     - `quorate recover n1 n2 n3 --output recovered.backup`
     - `quorate recover .quorate.damaged --into .quorate`
     """
-    from quorate.clock import unix_ms
-    from quorate.cluster.backup import files, rescue, restoring, verification
-    from quorate.cluster.backup.contents import UserInclusion
-    from quorate.cluster.config.loading import load
-    from quorate.cluster.node.services import settings_of_services
-
     if file and into:
         raise UsageError("--output and --into are mutually exclusive")
     if file == Path("-"):
@@ -100,7 +97,7 @@ def recover(
         output.line(f"Nothing was written. To save this data, add {'--into DIR' if found.is_single_node else '--output FILE'}.")
 
 
-def _ask(found: "Rescue", *, json: bool) -> None:
+def _ask(found: Rescue, *, json: bool) -> None:
     if json:
         output.document(_as_json(found, None))
     elif sys.stdin.isatty() and typer.confirm("Accept this loss?"):
@@ -108,7 +105,7 @@ def _ask(found: "Rescue", *, json: bool) -> None:
     raise QuorateError("nothing was written, because acknowledged writes may be lost; add more directories, or pass --accept-loss")
 
 
-def _show(found: "Rescue") -> None:
+def _show(found: Rescue) -> None:
     for copy in found.copies:
         held = [f"{name} to index {group.last_index}" for name, group in copy.groups.items()]
         more = f" and {len(held) - GROUPS_SHOWN} more groups" if len(held) > GROUPS_SHOWN else ""
@@ -126,7 +123,7 @@ def _show(found: "Rescue") -> None:
         output.line(f"No directory has any data of group {group}, so it will be empty.")
 
 
-def _as_json(found: "Rescue", written: Path | None) -> Json:
+def _as_json(found: Rescue, written: Path | None) -> Json:
     directories: list[Json] = [
         {
             "path": str(copy.source),

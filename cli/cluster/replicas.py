@@ -1,7 +1,7 @@
 """`quorate replicas`: compares the states of the replicas, and rebuilds a replica that has diverged."""
 
 from dataclasses import asdict, replace
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -11,10 +11,8 @@ from quorate.cli.invocation import Invocation
 from quorate.cli.options import common_options
 from quorate.cli.output import Column, Json
 from quorate.errors import BadRequest, NotLeader, Unavailable, Uncertain
-
-if TYPE_CHECKING:
-    from quorate.cluster.client import Client
-    from quorate.cluster.client.replicas import ReplicaReport
+lazy from quorate.cluster.client import Client
+lazy from quorate.cluster.client.replicas import ReplicaReport, check_replicas, rebuild_replica
 
 CONTACT_TIMEOUT_S = 5.0
 """How long to wait for a node or a leader. `--timeout` is much longer, because it covers hashing or copying a large state."""
@@ -43,7 +41,7 @@ def check(invocation: Invocation) -> None:
     - `quorate --group orders replicas check --json`
     """
 
-    async def work(client: "Client") -> "list[ReplicaReport]":
+    async def work(client: Client) -> list[ReplicaReport]:
         await client.members()
         groups = [invocation.group] if invocation.group else (await client.status()).groups
         return [await _check(invocation, client, group) for group in groups]
@@ -70,11 +68,9 @@ def rebuild(
     - `quorate replicas rebuild n2`
     - `quorate --group orders replicas rebuild n2 --from n1`
     """
-    from quorate.cluster.client.replicas import rebuild_replica
-
     sources: dict[str, Json] = {}
 
-    async def work(client: "Client") -> "list[ReplicaReport]":
+    async def work(client: Client) -> list[ReplicaReport]:
         await client.status()  # The client learns the names of the nodes.
         status = await client.status(node)
         groups = [invocation.group] if invocation.group else [name for name, group in status.groups.items() if group.has_diverged]
@@ -104,9 +100,7 @@ def _contacting(invocation: Invocation) -> Invocation:
     return replace(invocation, timeout=min(invocation.timeout, CONTACT_TIMEOUT_S))
 
 
-async def _check(invocation: Invocation, client: "Client", group: str) -> "ReplicaReport":
-    from quorate.cluster.client.replicas import ReplicaReport, check_replicas
-
+async def _check(invocation: Invocation, client: Client, group: str) -> ReplicaReport:
     try:
         await client.group(group).members()
         return await check_replicas(client, group, timeout=invocation.timeout)
@@ -114,7 +108,7 @@ async def _check(invocation: Invocation, client: "Client", group: str) -> "Repli
         return ReplicaReport(group, "incomplete", problems={"the leader": error.message})
 
 
-def _finish(invocation: Invocation, reports: "list[ReplicaReport]", extra: dict[str, Json]) -> None:
+def _finish(invocation: Invocation, reports: list[ReplicaReport], extra: dict[str, Json]) -> None:
     result = next((each for each in ("diverged", "incomplete") if any(report.result == each for report in reports)), "equal")
     if invocation.json:
         output.document({"result": result, **extra, "groups": [asdict(report) for report in reports]})

@@ -6,7 +6,9 @@ from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
+lazy import shutil
+lazy import tempfile
 
 import typer
 
@@ -17,10 +19,12 @@ from quorate.cli.invocation import Invocation
 from quorate.cli.options import ComposeOption, JsonOption
 from quorate.cli.output import Json
 from quorate.cluster.replicated_log import ACCESS_GROUP
-
-if TYPE_CHECKING:
-    from quorate.cluster.backup.contents import BackupContents
-    from quorate.cluster.config.settings import NodeConfig
+lazy from quorate.cluster.backup import restoring
+lazy from quorate.cluster.backup.contents import BackupContents
+lazy from quorate.cluster.config.loading import load_with_origin
+lazy from quorate.cluster.config.settings import NodeConfig
+lazy from quorate.cluster.node.services import settings_of_services
+lazy from quorate.cluster.storage.backups import BackupReader
 
 RestoresUsers = Annotated[
     bool, typer.Option("--with-users", help="Restore the backup's users and roles, with credentials that were revoked since.")
@@ -79,8 +83,6 @@ def restore(
         return
     if replaces:
         raise UsageError("--replace requires --compose; otherwise, the data directory must be empty")
-    from quorate.cluster.backup import restoring
-
     settings = _node_settings(config, data) if config or os.environ.get("QUORATE_NODE") else None
     with nullcontext(sys.stdin.buffer) if file == STDIO else open(file, "rb") as opened:
         name = "standard input" if file == STDIO else file
@@ -111,11 +113,6 @@ def restore(
 
 
 def _restore_compose(invocation: Invocation, file: str, *, is_confirmed: bool, with_users: bool | None) -> None:
-    import shutil
-    import tempfile
-
-    from quorate.cluster.storage.backups import BackupReader
-
     project = invocation.compose_project()
     if not is_confirmed:
         raise UsageError(f"restoring deletes the current {project.engine} data of {project.description}; add --replace to confirm")
@@ -132,10 +129,7 @@ def _restore_compose(invocation: Invocation, file: str, *, is_confirmed: bool, w
     invocation.report({"nodes": project.names, "engine": project.engine}, text)
 
 
-def _node_settings(config: Path | None, data: Path | None) -> "NodeConfig":
-    from quorate.cluster.config.loading import load_with_origin
-    from quorate.cluster.node.services import settings_of_services
-
+def _node_settings(config: Path | None, data: Path | None) -> NodeConfig:
     settings, location, _ = load_with_origin(config, {"data": str(data)} if data else {}, settings_of_services())
     location.check()
     location.record()
@@ -144,7 +138,7 @@ def _node_settings(config: Path | None, data: Path | None) -> "NodeConfig":
     return settings
 
 
-def warn_of_restored(settings: "NodeConfig | None", contents: "BackupContents", *, has_users: bool) -> None:
+def warn_of_restored(settings: NodeConfig | None, contents: BackupContents, *, has_users: bool) -> None:
     """Warns if the backup is incomplete or leaves work to an operator, or if its users do not fit the access mode of the new cluster."""
     warn_of_missing(contents)
     for warning in contents.restore_warnings:
@@ -161,7 +155,7 @@ def warn_of_restored(settings: "NodeConfig | None", contents: "BackupContents", 
         )
 
 
-def check_users(contents: "BackupContents", users: bool | None) -> None:
+def check_users(contents: BackupContents, users: bool | None) -> None:
     """Refuses a restore that would revive users, or do without them, although that was not asked for."""
     if users is None and contents.user_count:
         raise UsageError(

@@ -1,7 +1,9 @@
 """`quorate upgrade`: shows the progress of a rolling upgrade and finishes it."""
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
+lazy import asyncio
+lazy from importlib.metadata import version
 
 import typer
 
@@ -13,10 +15,9 @@ from quorate.cli.output import Column, Json
 from quorate.cluster.founding import founding_problem
 from quorate.cluster.replicated_log import DEFAULT_GROUP, OLDEST_PROTOCOL_VERSION, OLDEST_RELEASE
 from quorate.errors import ChangeRefused, Unavailable
-
-if TYPE_CHECKING:
-    from quorate.cluster.client import Client
-    from quorate.cluster.client.status import NodeIdentity
+lazy from quorate.cluster.client import Client
+lazy from quorate.cluster.client.status import NodeIdentity
+lazy from quorate.cluster.peers.hello import PROTOCOL_VERSION
 
 IDENTITY_TIMEOUT_S = 2.0
 """How long to wait for each member to report which release it runs."""
@@ -84,9 +85,8 @@ def status(invocation: Invocation) -> None:
     output.line(advice.text)
 
 
-def advise(members: "Mapping[str, NodeIdentity | None]") -> Advice:
+def advise(members: Mapping[str, NodeIdentity | None]) -> Advice:
     """Returns the next step in upgrading the cluster to the release of this CLI. In `members`, an unresponsive member maps to None."""
-    from importlib.metadata import version
 
     def named(*states: str) -> list[str]:
         return [name for name, identity in members.items() if _state(identity) in states]
@@ -129,7 +129,7 @@ def advise(members: "Mapping[str, NodeIdentity | None]") -> Advice:
     )
 
 
-def _rejected(members: "Mapping[str, NodeIdentity | None]") -> list[str]:
+def _rejected(members: Mapping[str, NodeIdentity | None]) -> list[str]:
     """Returns the members whose protocol another member no longer accepts."""
     known = {name: identity for name, identity in members.items() if identity is not None}
     oldest = max((each.protocol if each.upgrade_finished else each.oldest_protocol for each in known.values()), default=0)
@@ -149,7 +149,7 @@ def finish(invocation: Invocation) -> None:
     - `quorate upgrade finish`
     """
 
-    async def work(client: "Client") -> None:
+    async def work(client: Client) -> None:
         # The leader performs the same check, but not if the leader itself runs the older release.
         members = await _identities(client)
         if any(_state(identity) in (TOO_OLD, AHEAD) for identity in members.values()):
@@ -171,11 +171,10 @@ def finish(invocation: Invocation) -> None:
     invocation.report({"finished": True}, FINISHED)
 
 
-async def _identities(client: "Client") -> "dict[str, NodeIdentity | None]":
+async def _identities(client: Client) -> dict[str, NodeIdentity | None]:
     """Returns the identity of each member, or None for a member that does not respond. Works even if the cluster has no leader."""
-    import asyncio
 
-    async def ask(name: str) -> "NodeIdentity | None":
+    async def ask(name: str) -> NodeIdentity | None:
         try:
             return await client.identity(name, timeout=IDENTITY_TIMEOUT_S)
         except Unavailable:
@@ -189,9 +188,7 @@ async def _identities(client: "Client") -> "dict[str, NodeIdentity | None]":
     return dict(zip(names, await asyncio.gather(*map(ask, names))))
 
 
-def _state(identity: "NodeIdentity | None") -> str:
-    from quorate.cluster.peers.hello import PROTOCOL_VERSION
-
+def _state(identity: NodeIdentity | None) -> str:
     if identity is None:
         return SILENT
     if identity.protocol < OLDEST_PROTOCOL_VERSION:

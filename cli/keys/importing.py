@@ -3,7 +3,8 @@
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
+lazy from asyncio import CancelledError
 
 import typer
 
@@ -15,12 +16,15 @@ from quorate.cli.output import Json
 from quorate.errors import Forbidden, QuorateError, Refused
 from quorate.text import counted
 from quorate.units import format_size
-
-if TYPE_CHECKING:
-    from quorate.cluster.client import Client
-    from quorate.cluster.etcd.client import EtcdClient
-    from quorate.cluster.etcd.importing.planning import Fate, Plan, ReportProgress
-    from quorate.cluster.etcd.importing.source import Source
+lazy from quorate.cluster.client import Client
+lazy from quorate.cluster.etcd import status
+lazy from quorate.cluster.etcd.client import EtcdClient, tls_context
+lazy from quorate.cluster.etcd.importing.planning import Existing, Fate, Plan, ReportProgress, has_changed, make_plan
+lazy from quorate.cluster.etcd.importing.source import Source, SourceRefused, SourceUnavailable
+lazy from quorate.cluster.etcd.importing.writing import Writer
+lazy from quorate.cluster.etcd.service import MISSING_EXTRA, has_extra
+lazy from quorate.cluster.security.tls.credentials import Credentials, files_of, secret_in
+lazy from quorate.inputs import addresses
 
 TIMEOUT_S = 30.0
 """The default timeout of each request. A page from a large etcd can take seconds."""
@@ -89,16 +93,12 @@ def import_keys(
         raise UsageError(f"--existing must be one of {', '.join(POLICIES)}, got {existing!r}")
     if prefix == "":
         raise UsageError("--prefix is empty; check for an unset shell variable, or omit --prefix to import all keys")
-    from quorate.cluster.etcd.service import MISSING_EXTRA, has_extra
-
     if not has_extra():
         raise UsageError(f"--from-etcd: {MISSING_EXTRA}")
-    from quorate.cluster.etcd.importing.source import Source
-
     clients = _etcd_clients(from_etcd, authority, certificate, key, user, password_file)
     source = Source(clients, output.bytes_of(prefix or ""), timeout_s=invocation.timeout)
 
-    async def work(target: "Client") -> None:
+    async def work(target: Client) -> None:
         with closing(source), closing(await _plan(invocation, source, target, existing)) as plan:
             await _check(plan, target, fails_if_different=existing == "fail", skips_oversized=skip_oversized)
             if not dry_run:
@@ -114,11 +114,7 @@ def import_keys(
 
 def _etcd_clients(
     endpoints: str, authority: Path | None, certificate: Path | None, key: Path | None, user: str | None, password_file: Path | None
-) -> "list[EtcdClient]":
-    from quorate.cluster.etcd.client import EtcdClient, tls_context
-    from quorate.cluster.security.tls.credentials import Credentials, files_of, secret_in
-    from quorate.inputs import addresses
-
+) -> list[EtcdClient]:
     try:
         members = addresses.endpoints(endpoints)
     except ValueError as error:
@@ -140,16 +136,12 @@ def _etcd_clients(
 
 
 @contextmanager
-def _progress(invocation: Invocation, verb: str) -> "Iterator[ReportProgress]":
+def _progress(invocation: Invocation, verb: str) -> Iterator[ReportProgress]:
     with output.progress(1, silent=invocation.json) as show:
         yield lambda done, total: show(done / max(total, 1), f"{verb} {done:,} of {counted(total, 'key')}")
 
 
-async def _plan(invocation: Invocation, source: "Source", target: "Client", existing: str) -> "Plan":
-    from quorate.cluster.etcd import status
-    from quorate.cluster.etcd.importing.planning import Existing, make_plan
-    from quorate.cluster.etcd.importing.source import SourceRefused, SourceUnavailable
-
+async def _plan(invocation: Invocation, source: Source, target: Client, existing: str) -> Plan:
     hints: dict[object, str] = {
         status.COMPACTED[1]: "etcd compacts faster than it can be read; stop its writers, or import one --prefix at a time",
         status.USER_EMPTY[1]: "log in with --etcd-user and --etcd-password-file",
@@ -164,10 +156,8 @@ async def _plan(invocation: Invocation, source: "Source", target: "Client", exis
         raise HintedError(error, hints.get(error.details["status"], otherwise)) from None
 
 
-async def _check(plan: "Plan", target: "Client", *, fails_if_different: bool, skips_oversized: bool) -> None:
+async def _check(plan: Plan, target: Client, *, fails_if_different: bool, skips_oversized: bool) -> None:
     """Raises an error if the plan must not be applied."""
-    from quorate.cluster.etcd.importing.planning import Fate
-
     if plan.counts[Fate.OVERSIZED] and not skips_oversized:
         raise HintedError(
             Refused(f"nothing was imported, because Quorate's limits exclude {_listed(plan, Fate.OVERSIZED)}"),
@@ -190,18 +180,14 @@ async def _check(plan: "Plan", target: "Client", *, fails_if_different: bool, sk
             )
 
 
-def _listed(plan: "Plan", fate: "Fate") -> str:
+def _listed(plan: Plan, fate: Fate) -> str:
     """Returns the number of keys with a fate, followed by the first of them on separate lines."""
     count, examples = plan.counts[fate], plan.examples[fate]
     more = [f"and {count - len(examples):,} more"] if count > len(examples) else []
     return "\n  ".join([f"{counted(count, 'key')}:", *examples, *more])
 
 
-async def _write(invocation: Invocation, plan: "Plan", target: "Client") -> None:
-    from asyncio import CancelledError
-
-    from quorate.cluster.etcd.importing.writing import Writer
-
+async def _write(invocation: Invocation, plan: Plan, target: Client) -> None:
     writer, total = Writer(plan, target, timeout_s=invocation.timeout), plan.change_count
     try:
         with _progress(invocation, "wrote") as report_progress:
@@ -216,10 +202,8 @@ async def _write(invocation: Invocation, plan: "Plan", target: "Client") -> None
         raise
 
 
-async def _missed_changes(source: "Source", plan: "Plan") -> tuple[int | None, list[str]]:
+async def _missed_changes(source: Source, plan: Plan) -> tuple[int | None, list[str]]:
     """Returns etcd's current revision, and a clause if the import has or may have missed writes."""
-    from quorate.cluster.etcd.importing.planning import has_changed
-
     try:
         revision = await source.revision()
         is_missed = await has_changed(source, plan, revision)
@@ -228,9 +212,7 @@ async def _missed_changes(source: "Source", plan: "Plan") -> tuple[int | None, l
     return revision, [f"etcd is now at revision {revision}, and its changes after revision {plan.revision} were not imported"] * is_missed
 
 
-def _report(invocation: Invocation, plan: "Plan", group: str, latest_revision: int | None, *, is_dry_run: bool) -> None:
-    from quorate.cluster.etcd.importing.planning import Fate
-
+def _report(invocation: Invocation, plan: Plan, group: str, latest_revision: int | None, *, is_dry_run: bool) -> None:
     leases = {id: lease for id, lease in plan.leases.items() if lease.key_count}
     renumbered = {id: lease.target_id for id, lease in leases.items() if lease.target_id not in (0, id)}
     document: dict[str, Json] = {

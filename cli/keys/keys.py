@@ -3,7 +3,7 @@
 import asyncio
 import sys
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Annotated
+from typing import IO, Annotated
 
 import typer
 
@@ -20,10 +20,9 @@ from quorate.cluster.replicated_log import Consistency
 from quorate.errors import QuorateError, TooLarge
 from quorate.inputs.files import InputTooLarge, read_bytes
 from quorate.text import counted, visible
-
-if TYPE_CHECKING:
-    from quorate.cluster.client import Client
-    from quorate.cluster.kv_api.results import DeleteResult
+lazy from quorate.cluster.client import Client
+lazy from quorate.cluster.kv_api.limits import DELETED_KEYS_MAX, VALUE_BYTES_MAX
+lazy from quorate.cluster.kv_api.results import DeleteResult
 
 STDIN = "-"
 
@@ -86,8 +85,6 @@ def _content(value: str | None, file: Path | None) -> bytes:
 
 
 def _read_value(stream: IO[bytes], name: str) -> bytes:
-    from quorate.cluster.kv_api.limits import VALUE_BYTES_MAX
-
     try:
         return read_bytes(stream, bytes_max=VALUE_BYTES_MAX)
     except InputTooLarge as error:
@@ -160,14 +157,12 @@ def delete(
         raise ExitWith(Exit.NO)
 
 
-async def _delete_key(client: "Client", key: bytes) -> "DeleteResult":
+async def _delete_key(client: Client, key: bytes) -> DeleteResult:
     return await client.delete(key)
 
 
-async def _delete_prefix(client: "Client", prefix: bytes) -> "DeleteResult":
+async def _delete_prefix(client: Client, prefix: bytes) -> DeleteResult:
     """Deletes all keys with the prefix. Uses several writes if the cluster's command version refuses a single one."""
-    from quorate.cluster.kv_api.limits import DELETED_KEYS_MAX
-
     try:
         return await client.delete_prefix(prefix)
     except TooLarge:

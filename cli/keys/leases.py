@@ -1,7 +1,8 @@
 """`quorate lease`: manages leases. The keys attached to a lease are deleted when the lease expires."""
 
 from contextlib import suppress
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
+lazy import asyncio
 
 import typer
 
@@ -12,10 +13,9 @@ from quorate.cli.options import common_options
 from quorate.cli.output import Column, Json, json_bytes
 from quorate.clock import monotonic
 from quorate.text import counted, visible
-
-if TYPE_CHECKING:
-    from quorate.cluster.client import Client
-    from quorate.cluster.kv_api.results import LeaseInfo
+lazy from quorate.cluster.client import Client
+lazy from quorate.cluster.kv_api.results import LeaseInfo
+lazy from quorate.errors import LeaseNotFound
 
 KEEP_ALIVES_PER_TTL = 3
 """The number of keep-alives sent per TTL. With three, the lease tolerates the loss of two keep-alives."""
@@ -49,7 +49,7 @@ def grant(
     - `quorate put --lease $(quorate lease grant 30) worker/7 ready`
     """
 
-    async def work(client: "Client") -> tuple[int, int]:
+    async def work(client: Client) -> tuple[int, int]:
         lease = await client.lease(ttl=ttl)
         return lease.id, lease.ttl_ms
 
@@ -74,9 +74,7 @@ def keep_alive(
     - `quorate lease keep-alive 1234 --once`
     """
 
-    async def work(client: "Client") -> None:
-        import asyncio
-
+    async def work(client: Client) -> None:
         ttl_ms = (await client.lease_info(id)).ttl_ms
         while True:
             began = monotonic()
@@ -121,9 +119,7 @@ def list_leases(
     - `quorate lease list --keys`
     """
 
-    async def work(client: "Client") -> "tuple[list[LeaseInfo], bool]":
-        from quorate.errors import LeaseNotFound
-
+    async def work(client: Client) -> tuple[list[LeaseInfo], bool]:
         listed = await client.leases()
         found = []
         for id in listed.ids[:LISTED_MAX]:
@@ -142,7 +138,7 @@ def list_leases(
     require_complete(omissions, "`quorate range --json` shows the lease of each key", has_acted=True)
 
 
-def _show_leases(found: "list[LeaseInfo]", *, keys: bool) -> None:
+def _show_leases(found: list[LeaseInfo], *, keys: bool) -> None:
     if not found:
         output.line("no leases")
         return
@@ -154,7 +150,7 @@ def _show_leases(found: "list[LeaseInfo]", *, keys: bool) -> None:
     output.table(columns, rows)
 
 
-def _lease_json(lease: "LeaseInfo", *, keys: bool) -> dict[str, Json]:
+def _lease_json(lease: LeaseInfo, *, keys: bool) -> dict[str, Json]:
     shown: dict[str, Json] = {"id": lease.id, "ttl_ms": lease.ttl_ms, "key_count": lease.key_count}
     if keys:
         shown["keys"] = [json_bytes("key", key) for key in lease.keys]

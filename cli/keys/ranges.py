@@ -4,11 +4,12 @@ A response from a node holds at most 5,000 items or 1 MiB, so the command reques
 the first page. Each page is printed before the next is requested, so memory use does not grow with the size of the range.
 """
 
+import json
 import sys
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Annotated, Literal, NamedTuple
+from typing import Annotated, Literal, NamedTuple
 
 import typer
 
@@ -24,14 +25,12 @@ from quorate.cli.output import Column, Json, bytes_of, item_json, json_bytes
 from quorate.cluster.replicated_log import Consistency
 from quorate.errors import QuorateError
 from quorate.text import visible
+lazy from quorate.cluster.client import Client
+lazy from quorate.cluster.kv_api import commands
+lazy from quorate.cluster.kv_api.commands import SortKey
+lazy from quorate.cluster.kv_api.results import KeyValue, RangeResult
 
-if TYPE_CHECKING:
-    from quorate.cluster.client import Client
-    from quorate.cluster.kv_api.commands import SortKey
-    from quorate.cluster.kv_api.results import KeyValue, RangeResult
-
-
-_SORT_KEYS: "dict[str, SortKey]" = {
+_SORT_KEYS: dict[str, SortKey] = {
     "key": "key",
     "version": "version",
     "created": "create_revision",
@@ -92,17 +91,15 @@ def list_range(
     filters = RevisionFilters(min_modified, max_modified, min_created, max_created)
     if count and any(filters):
         raise UsageError("--count counts all keys of the range, so it cannot be combined with a revision filter; use --keys instead")
-    from quorate.cluster.kv_api import commands
-
     low, high = commands.prefix(bytes_of(prefix)) if prefix else (bytes_of(start or ""), bytes_of(end or ""))
     query = RangeQuery(low, high, limit, revision, keys, reverse, consistency(level), _SORT_KEYS[sort_by], filters)
 
-    async def count_them(client: "Client") -> int:
+    async def count_them(client: Client) -> int:
         found = await client.range(low, high, revision=revision, count_only=True, consistency=query.consistency)
         invocation.report({"revision": found.revision, "total": found.total, "more": False}, str(found.total))
         return found.total
 
-    async def list_them(client: "Client") -> int:
+    async def list_them(client: Client) -> int:
         listing = JsonListing(query) if invocation.json else Listing(query)
         try:
             async with aclosing(pages(client, query)) as replies:
@@ -129,6 +126,9 @@ class RevisionFilters(NamedTuple):
     max_create_revision: int
 
 
+type _SortKey = SortKey  # A dataclass would resolve the lazy import, but it leaves an alias alone.
+
+
 @dataclass(frozen=True, slots=True)
 class RangeQuery:
     """A query for a range of keys, from `low` (inclusive) to `high` (exclusive). An empty `high` means no upper bound, and a `limit` of 0
@@ -141,12 +141,12 @@ class RangeQuery:
     revision: int
     keys_only: bool
     descending: bool
-    consistency: "Consistency"
-    sort_by: "SortKey"
+    consistency: Consistency
+    sort_by: _SortKey
     filters: RevisionFilters
 
 
-async def pages(client: "Client", query: RangeQuery) -> "AsyncGenerator[RangeResult]":
+async def pages(client: Client, query: RangeQuery) -> AsyncGenerator[RangeResult]:
     """Yields the result of the query page by page. All pages are read at the revision of the first page."""
     while True:
         page = await client.range(
@@ -184,7 +184,7 @@ class Listing:
         self.total: int | None = None
         """The number of keys in the whole range, as reported by the first page."""
 
-    def add(self, page: "RangeResult") -> None:
+    def add(self, page: RangeResult) -> None:
         if self.total is None:
             self.total = page.total
             self._begin(page)
@@ -192,10 +192,10 @@ class Listing:
             self._print(page.items, is_first=not self.item_count)
         self.item_count += len(page.items)
 
-    def _begin(self, page: "RangeResult") -> None:
+    def _begin(self, page: RangeResult) -> None:
         """Prints any output that precedes the first items."""
 
-    def _print(self, items: "Sequence[KeyValue]", *, is_first: bool) -> None:
+    def _print(self, items: Sequence[KeyValue], *, is_first: bool) -> None:
         if self.query.keys_only:
             output.line("\n".join(visible(item.key) for item in items))
         elif sys.stdout.isatty():
@@ -212,15 +212,15 @@ class Listing:
 class JsonListing(Listing):
     """Prints a range as a single JSON document, page by page."""
 
-    def _begin(self, page: "RangeResult") -> None:
+    def _begin(self, page: RangeResult) -> None:
         # The total includes the keys that a filter omits, but a filtered range always arrives as a single page.
         more = page.more if any(self.query.filters) else 0 < self.query.limit < page.total
-        head = output.json_text({"revision": page.revision, "total": page.total, "more": more})
+        head = json.dumps({"revision": page.revision, "total": page.total, "more": more})
         output.write(head.removesuffix("}") + ', "items": [')
 
-    def _print(self, items: "Sequence[KeyValue]", *, is_first: bool) -> None:
+    def _print(self, items: Sequence[KeyValue], *, is_first: bool) -> None:
         shown: list[Json] = [json_bytes("key", item.key) if self.query.keys_only else item_json(item) for item in items]
-        output.write(("" if is_first else ", ") + ", ".join(map(output.json_text, shown)))
+        output.write(("" if is_first else ", ") + ", ".join(map(json.dumps, shown)))
 
     def end(self) -> None:
         output.line("]}")

@@ -2,7 +2,7 @@
 
 import sys
 from io import BytesIO
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -14,10 +14,8 @@ from quorate.cli.output import Json, item_json
 from quorate.errors import TooLarge
 from quorate.inputs.files import InputTooLarge, read_bytes, read_lines
 from quorate.text import visible
-
-if TYPE_CHECKING:
-    from quorate.cli.keys.transaction_syntax import ParsedTransaction, Span
-    from quorate.cluster.kv_api.results import TxnResult
+lazy from quorate.cli.keys.transaction_syntax import ParsedTransaction, Span, parse
+lazy from quorate.cluster.kv_api.results import DeleteResult, GetResult, PutResult, RangeResult, TxnResult
 
 INPUT_BYTES_MAX = 8 << 20
 """The input size limit. It is enough for the largest transaction (2 MiB), even in UTF-16 or with escapes and comments."""
@@ -72,9 +70,7 @@ def txn(
         raise ExitWith(Exit.NO)
 
 
-def _read(conditions: list[str], then: list[str], otherwise: list[str]) -> "ParsedTransaction":
-    from quorate.cli.keys.transaction_syntax import ParsedTransaction, parse
-
+def _read(conditions: list[str], then: list[str], otherwise: list[str]) -> ParsedTransaction:
     if not (conditions or then or otherwise):
         if sys.stdin.isatty():
             output.error_line("Type the transaction as `if`, `then` and `else` sections, and finish with Ctrl-D.")
@@ -94,7 +90,7 @@ def _read(conditions: list[str], then: list[str], otherwise: list[str]) -> "Pars
     return found
 
 
-def _show(result: "TxnResult", ran: "list[Span]") -> None:
+def _show(result: TxnResult, ran: list[Span]) -> None:
     branch = "then" if result.succeeded else "else"
     output.line(f"{branch}, revision {result.revision}" if ran else f"{branch}: nothing to do")
     for (phrase, _), each in zip(ran, result.results):
@@ -102,8 +98,6 @@ def _show(result: "TxnResult", ran: "list[Span]") -> None:
 
 
 def _describe_result(result: object) -> str:
-    from quorate.cluster.kv_api.results import DeleteResult, GetResult, PutResult, RangeResult
-
     match result:
         case PutResult():
             return "done"
@@ -120,13 +114,11 @@ def _describe_result(result: object) -> str:
             return (pairs or "no keys") + (f" and {result.total - len(result.items)} more" if result.more else "")
 
 
-def _as_json(result: "TxnResult") -> dict[str, Json]:
+def _as_json(result: TxnResult) -> dict[str, Json]:
     return {"succeeded": result.succeeded, "revision": result.revision, "results": [_result_json(each) for each in result.results]}
 
 
 def _result_json(result: object) -> dict[str, Json]:
-    from quorate.cluster.kv_api.results import DeleteResult, GetResult, PutResult, RangeResult
-
     match result:
         case PutResult():
             return {"revision": result.revision}

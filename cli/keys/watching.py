@@ -1,7 +1,7 @@
 """`quorate watch`: prints changes as they happen. No change is lost or duplicated, even across a failover."""
 
 from contextlib import suppress
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -11,10 +11,8 @@ from quorate.cli.invocation import Invocation
 from quorate.cli.options import common_options
 from quorate.cli.output import Json, bytes_of, json_bytes
 from quorate.text import visible
-
-if TYPE_CHECKING:
-    from quorate.cluster.client import Client
-    from quorate.cluster.kv_api.results import WatchEvent
+lazy from quorate.cluster.client import Client
+lazy from quorate.cluster.kv_api.results import WatchEvent
 
 
 @common_options()
@@ -51,7 +49,7 @@ def watch(
         raise UsageError("--prefix requires a KEY; omit both to watch every key")
     wanted = bytes_of(key)
 
-    async def work(client: "Client") -> None:
+    async def work(client: Client) -> None:
         watched = client.watch(None if prefix or not key else wanted, prefix=wanted if prefix else None, from_revision=from_revision)
         async with watched as events:
             what = f"keys with the prefix {key!r}" if prefix else repr(key) if key else "every key"
@@ -69,7 +67,7 @@ def watch(
         invocation.with_client(work)
 
 
-def _show(event: "WatchEvent", *, json: bool) -> None:
+def _show(event: WatchEvent, *, json: bool) -> None:
     if not json:
         change = f"put  {visible(event.key)}\t{visible(event.current.value)}" if event.current else f"del  {visible(event.key)}"
         output.line(f"{event.revision:>8}  {change}")

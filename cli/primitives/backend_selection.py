@@ -8,16 +8,18 @@ import re
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from enum import Enum, auto
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
+lazy import asyncio
 
 from quorate.cli.exits import HintedError, UsageError
 from quorate.cli.invocation import BACKEND_VARIABLE, Invocation
 from quorate.errors import QuorateError, TooLarge, Unavailable, Uncertain
-
-if TYPE_CHECKING:
-    from quorate.cli.primitives.backend_urls import BackendUrl
-    from quorate.cluster.client import Client
-    from quorate.primitives.backends.interface import Backend
+lazy from quorate.cli.primitives.backend_urls import BackendUrl, parse_url, prepare_backend
+lazy from quorate.cli.url_sources import SOURCES, read_url
+lazy from quorate.cluster.client import Client
+lazy from quorate.primitives.backends.interface import Backend
+lazy from quorate.primitives.backends.keys.backend import KeyBackend
+lazy from quorate.primitives.backends.keys.store import ClientStore
 
 BACKEND_URL = re.compile(r"(postgres|mysql|mariadb|sqlite|redis|zookeeper)[\w+]*://", re.IGNORECASE)
 TLS_REFUSAL = re.compile(r"TLS is required|SSL was required|rejected SSL upgrade|WRONG_VERSION_NUMBER|_ALERT_|\bcertificate ")
@@ -36,7 +38,7 @@ class Use(Enum):
 
 
 class Selected(NamedTuple):
-    url: "BackendUrl"
+    url: "BackendUrl"  # noqa: UP037 - keeps the import lazy
     source: str
     """The option or the variable that gave the URL."""
 
@@ -60,38 +62,30 @@ def selected_backend(invocation: Invocation) -> Selected | None:
         option = f"--{unused[0].replace('_', '-')}"
         raise UsageError(f"the global option {option} does not apply to the backend that {source} selects; omit {option}")
 
-    from quorate.cli.primitives.backend_urls import parse_url
-    from quorate.cli.url_sources import SOURCES, read_url
-
     if invocation.selection or text.partition(":")[0] in SOURCES:  # The variable itself may contain a password.
         text = read_url(environment, text, option=source, what="the backend")
     return Selected(parse_url(text, source), source)
 
 
-def with_backend[T](invocation: Invocation, work: "Callable[[Backend], Awaitable[T]]", use: Use) -> T:
+def with_backend[T](invocation: Invocation, work: Callable[[Backend], Awaitable[T]], use: Use) -> T:
     """Opens the selected backend, calls `work` with it, closes it, and returns the result of `work`."""
     return run_on(selected_backend(invocation), invocation, work, use, timeout_s=invocation.timeout)
 
 
 def run_on[T](
-    selected: Selected | None, invocation: Invocation, work: "Callable[[Backend], Awaitable[T]]", use: Use, *, timeout_s: float
+    selected: Selected | None, invocation: Invocation, work: Callable[[Backend], Awaitable[T]], use: Use, *, timeout_s: float
 ) -> T:
     """Does the work of `with_backend`. The server of a selected backend has `timeout_s` to respond for the first time."""
     if selected is None:
         return _on_cluster(invocation, work)
-    import asyncio
-
     try:
         return asyncio.run(_on_server(selected.url, work, use, timeout_s))
     except QuorateError as error:
         raise HintedError(error, _hint(error, selected.source)) from None
 
 
-def _on_cluster[T](invocation: Invocation, work: "Callable[[Backend], Awaitable[T]]") -> T:
-    async def working(client: "Client") -> T:
-        from quorate.primitives.backends.keys.backend import KeyBackend
-        from quorate.primitives.backends.keys.store import ClientStore
-
+def _on_cluster[T](invocation: Invocation, work: Callable[[Backend], Awaitable[T]]) -> T:
+    async def working(client: Client) -> T:
         backend = KeyBackend(ClientStore(client))
         try:
             return await work(backend)
@@ -106,11 +100,7 @@ def _on_cluster[T](invocation: Invocation, work: "Callable[[Backend], Awaitable[
         raise HintedError(error, "to keep locks in a SQL database, Redis or ZooKeeper instead, give its URL with --backend") from None
 
 
-async def _on_server[T](url: "BackendUrl", work: "Callable[[Backend], Awaitable[T]]", use: Use, timeout_s: float) -> T:
-    import asyncio
-
-    from quorate.cli.primitives.backend_urls import prepare_backend
-
+async def _on_server[T](url: BackendUrl, work: Callable[[Backend], Awaitable[T]], use: Use, timeout_s: float) -> T:
     async def in_time[Step](step: Awaitable[Step], kind: type[QuorateError]) -> Step:
         try:
             async with asyncio.timeout(timeout_s):

@@ -12,8 +12,15 @@ from importlib.util import find_spec
 from typing import NamedTuple
 from urllib.parse import quote, unquote
 
+lazy from redis.asyncio import Redis, RedisCluster
+lazy from redis.exceptions import RedisError, ResponseError
+
 from quorate.errors import BadRequest
 from quorate.primitives.backends.interface import Backend
+lazy from quorate.primitives.backends.redis.backend import RedisBackend
+lazy from quorate.primitives.backends.redis.pipeline import translate_error
+lazy from quorate.primitives.backends.sql.backend import SqlBackend
+lazy from quorate.primitives.backends.zookeeper.backend import ZooKeeperBackend
 
 SQL_SCHEMES = ("postgresql", "postgres", "mysql", "mariadb", "sqlite")
 REDIS_SCHEMES = ("redis", "rediss")
@@ -86,8 +93,6 @@ def prepare_backend(url: BackendUrl, opened: AsyncExitStack, *, create_tables: b
         return _prepare_zookeeper(url, opened)
     _require("sqlalchemy", "transactions")
     _require("greenlet", "transactions")
-    from quorate.primitives.backends.sql.backend import SqlBackend
-
     backend = SqlBackend(url.text, create_tables=create_tables)
     opened.push_async_callback(backend.close)
     return lambda: _probed(backend)
@@ -105,12 +110,6 @@ def _require(package: str, extra: str) -> None:
 
 def _prepare_redis(url: BackendUrl, opened: AsyncExitStack) -> Connect:
     _require("redis", "redis")
-    from redis.asyncio import Redis, RedisCluster
-    from redis.exceptions import RedisError, ResponseError
-
-    from quorate.primitives.backends.redis.backend import RedisBackend
-    from quorate.primitives.backends.redis.pipeline import translate_error
-
     # redis-py would ignore an invalid database number, and use database 0.
     if not url.hosts or "," in url.hosts or not re.fullmatch(r"(/[0-9]*)?", url.path):
         raise BadRequest("a Redis URL must name one server and may end with a database number, as in redis://host:6379/0")
@@ -138,8 +137,6 @@ def _prepare_redis(url: BackendUrl, opened: AsyncExitStack) -> Connect:
 
 def _prepare_zookeeper(url: BackendUrl, opened: AsyncExitStack) -> Connect:
     _require("kazoo", "zookeeper")
-    from quorate.primitives.backends.zookeeper.backend import ZooKeeperBackend
-
     if url.query or not all(host.partition(":")[0] for host in url.hosts.split(",")):
         raise BadRequest("a ZooKeeper URL must name its servers and has no parameters, as in zookeeper://zk1:2181,zk2:2181/chroot")
     options = {"auth_data": [("digest", unquote(url.login))]} if url.login else {}

@@ -2,7 +2,8 @@
 
 import os
 from contextlib import suppress
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
+lazy import asyncio
 
 import typer
 
@@ -18,11 +19,12 @@ from quorate.errors import BadRequest, QuorateError
 from quorate.platforms import USE_WSL, require_unix
 from quorate.text import visible
 from quorate.units import parse_whole_duration
-
-if TYPE_CHECKING:
-    from quorate.cluster.client import Client
-    from quorate.primitives.discovery.directory import Services
-    from quorate.primitives.discovery.records import Record
+lazy from quorate.cli.primitives.held_command import SignalForwarder, run_bound
+lazy from quorate.cluster.client import Client
+lazy from quorate.primitives.discovery.directory import Services, directory_of
+lazy from quorate.primitives.discovery.dns.server import DnsServer
+lazy from quorate.primitives.discovery.records import Record
+lazy from quorate.primitives.discovery.registration import Registration
 
 SERVICE_HELP = """Register and list service instances. An instance is registered while its process runs.
 
@@ -87,10 +89,7 @@ def register(
 
     check = check and read_url(invocation.environment, check, option="--check", what="the health check")
 
-    async def work(client: "Client") -> int:
-        from quorate.cli.primitives.held_command import SignalForwarder, run_bound
-        from quorate.primitives.discovery.registration import Registration
-
+    async def work(client: Client) -> int:
         with SignalForwarder() as signals:
             async with Registration(name, address=address, on=client, tags=tag or (), zone=zone, weight=weight, check=check):
                 return await run_bound(command, environment=os.environ, signals=signals)
@@ -120,9 +119,7 @@ def list_services(invocation: Invocation, name: ServiceArgument = "") -> None:
     - `quorate service list billing`
     """
 
-    async def work(client: "Client") -> "Services":
-        from quorate.primitives.discovery.directory import directory_of
-
+    async def work(client: Client) -> Services:
         directory = directory_of(client, name)
         await directory.ready()
         return directory.services
@@ -142,9 +139,7 @@ def watch_services(invocation: Invocation, name: ServiceArgument = "") -> None:
     - `quorate service watch billing --json | jq .address`
     """
 
-    async def work(client: "Client") -> None:
-        from quorate.primitives.discovery.directory import directory_of
-
+    async def work(client: Client) -> None:
         seen = set[Record]()
         async for services in directory_of(client, name).watch():
             found = {record for records in services.values() for record in records}
@@ -155,8 +150,6 @@ def watch_services(invocation: Invocation, name: ServiceArgument = "") -> None:
                         f"{sign} {record.service} {visible(record.instance.address)} {_state(record)}",
                     )
             seen = found
-
-    from quorate.primitives.discovery.records import Record
 
     with suppress(KeyboardInterrupt):  # Ctrl-C is the normal way to exit.
         invocation.with_client(work)
@@ -209,11 +202,7 @@ def dns(
             raise UsageError(f"--ttl must be SECONDS or SERVICE=SECONDS: {error}") from None
     usual = ttls.pop("", 5)
 
-    async def work(client: "Client") -> None:
-        import asyncio
-
-        from quorate.primitives.discovery.dns.server import DnsServer
-
+    async def work(client: Client) -> None:
         async with DnsServer(domain, listen=listen, on=client, ttl=usual, ttls=ttls, stale_max=stale, insecure=insecure) as server:
             output.error_line(f"serving {domain} on {server.address}; press Ctrl-C to stop")
             await asyncio.Event().wait()
@@ -222,7 +211,7 @@ def dns(
         invocation.with_client(work)
 
 
-def _show(services: "Services", *, json: bool) -> None:
+def _show(services: Services, *, json: bool) -> None:
     records = [record for records in services.values() for record in records]
     if json:
         output.document([_record_json(record) for record in records])
@@ -232,7 +221,7 @@ def _show(services: "Services", *, json: bool) -> None:
         output.table(COLUMNS, [_row(record) for record in records])
 
 
-def _row(record: "Record") -> list[str]:
+def _row(record: Record) -> list[str]:
     instance = record.instance
     tags = " ".join(map(visible, instance.tags))
     return [
@@ -246,7 +235,7 @@ def _row(record: "Record") -> list[str]:
     ]
 
 
-def _record_json(record: "Record") -> dict[str, Json]:
+def _record_json(record: Record) -> dict[str, Json]:
     instance = record.instance
     return {
         "service": record.service,
@@ -259,7 +248,7 @@ def _record_json(record: "Record") -> dict[str, Json]:
     }
 
 
-def _state(record: "Record") -> str:
+def _state(record: Record) -> str:
     return "healthy" if record.is_healthy else "unhealthy"
 
 

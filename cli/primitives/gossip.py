@@ -4,7 +4,9 @@ import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
+lazy import asyncio
+lazy from random import Random
 
 import typer
 
@@ -15,10 +17,10 @@ from quorate.cli.output import Column, Json
 from quorate.inputs.addresses import address
 from quorate.inputs.values import split_list
 from quorate.text import counted, visible
-
-if TYPE_CHECKING:
-    from quorate.primitives.gossip.inspector import GossipInspector
-    from quorate.protocols.gossip import Claim, Event
+lazy from quorate.cluster.wire.tcp import join_address
+lazy from quorate.primitives.gossip.inspector import GossipInspector
+lazy from quorate.protocols.gossip import Claim, Event
+lazy from quorate.protocols.gossip.membership import Membership
 
 REFRESH_S = 1.0
 """The interval at which the display is refreshed. It equals the interval at which gossip members probe each other."""
@@ -50,11 +52,6 @@ def gossip(
     - `quorate gossip --join 10.0.0.5:7946`
     - `quorate gossip --join 10.0.0.5:7946 --json | jq .event`
     """
-    import asyncio
-
-    from quorate.cluster.wire.tcp import join_address
-    from quorate.primitives.gossip.inspector import GossipInspector
-
     try:
         join = [join_address(*address(each)) for given in join for each in split_list(given) or [given]]
     except ValueError as error:
@@ -76,10 +73,8 @@ def gossip(
         asyncio.run(work())
 
 
-async def _watch(inspector: "GossipInspector") -> None:
-    import asyncio
-
-    def shown(claims: "Sequence[Claim]") -> output.LiveView:
+async def _watch(inspector: GossipInspector) -> None:
+    def shown(claims: Sequence[Claim]) -> output.LiveView:
         rows = _rows(claims)
         count = sum(claim.is_live for claim in claims)
         heading = output.styled(f"{counted(count, 'member')}, as seen by {inspector.responder}; press Ctrl-C to exit")
@@ -91,12 +86,7 @@ async def _watch(inspector: "GossipInspector") -> None:
             await asyncio.sleep(REFRESH_S)
 
 
-async def _print_events(inspector: "GossipInspector") -> None:
-    import asyncio
-    from random import Random
-
-    from quorate.protocols.gossip.membership import Membership
-
+async def _print_events(inspector: GossipInspector) -> None:
     seen = Membership("", "", rng=Random())
     while True:
         for claim in await inspector.query():
@@ -106,7 +96,7 @@ async def _print_events(inspector: "GossipInspector") -> None:
         await asyncio.sleep(REFRESH_S)
 
 
-def _rows(claims: "Sequence[Claim]") -> list[list[str]]:
+def _rows(claims: Sequence[Claim]) -> list[list[str]]:
     return [
         [
             visible(claim.name),
@@ -118,7 +108,7 @@ def _rows(claims: "Sequence[Claim]") -> list[list[str]]:
     ]
 
 
-def _event_json(event: "Event") -> dict[str, Json]:
+def _event_json(event: Event) -> dict[str, Json]:
     return {
         "event": type(event).__name__.removeprefix("Peer").lower(),
         "name": event.peer.name,

@@ -59,7 +59,7 @@ class SignalForwarder:
         self.received = 0
         """The number of the signal that cancelled the task, or 0."""
 
-    def __enter__(self) -> "SignalForwarder":
+    def __enter__(self) -> SignalForwarder:
         self._loop = asyncio.get_running_loop()
         self._task = asyncio.current_task()
         # Do not install handlers for ignored signals (as under nohup), so that the command ignores them too.
@@ -133,7 +133,7 @@ async def run_held(
     return CommandResult(code if code >= 0 else 128 - code, is_lost=bool(sent_signals) or not is_valid)
 
 
-async def _wait_for_group(command: "subprocess.Popen[bytes]", hold: LockHandle, ttl: float, signals: SignalForwarder) -> int:
+async def _wait_for_group(command: subprocess.Popen[bytes], hold: LockHandle, ttl: float, signals: SignalForwarder) -> int:
     """Returns the command's exit status. An interrupted shell exits before its children, which get one TTL to exit and are then killed."""
     code = await asyncio.to_thread(command.wait)
     if signals.is_stopping or code < 0 or code - 128 in (signal.SIGINT, signal.SIGTERM):
@@ -183,7 +183,7 @@ def _resume_if_stopped(command: int) -> None:
 
 
 @contextmanager
-def _guard() -> Iterator["subprocess.Popen[bytes]"]:
+def _guard() -> Iterator[subprocess.Popen[bytes]]:
     program = [sys.executable, "-I", "-S", str(Path(__file__).with_name("command_guard.py"))]
     # The guard runs in its own session, so that it survives signals to this process and the loss of the terminal.
     with subprocess.Popen(
@@ -194,7 +194,7 @@ def _guard() -> Iterator["subprocess.Popen[bytes]"]:
 
 def _start(
     words: Sequence[str], environment: Mapping[str, str], guard: int, deadlines: tuple[int, int], *, takes_terminal: bool
-) -> "subprocess.Popen[bytes]":
+) -> subprocess.Popen[bytes]:
     parent = os.getpid()
 
     def prepare() -> None:

@@ -3,7 +3,8 @@
 import os
 import signal
 import sys
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
+lazy import subprocess
 
 import typer
 
@@ -15,9 +16,9 @@ from quorate.cli.primitives.locks import CommandExit, NameArgument
 from quorate.errors import BadRequest, QuorateError
 from quorate.primitives.errors import RateLimited
 from quorate.waits import waiting_for
-
-if TYPE_CHECKING:
-    from quorate.cluster.client import Client
+lazy from quorate.cluster.client import Client
+lazy from quorate.primitives.ratelimit.rate import parse_rate
+lazy from quorate.primitives.ratelimit.shared import DistributedRateLimiter
 
 
 @common_options(timeout=None, json=False)
@@ -76,13 +77,9 @@ def limit(
     - `quorate limit their-api --rate 10/s -- curl https://example.com`
     - `quorate limit mail --rate 100/h --timeout 0 || echo later`
     """
-    from quorate.primitives.ratelimit.rate import parse_rate
-
     parsed = parse_rate(rate)  # The rate is parsed before connecting, so that a typo is reported even without a cluster.
 
-    async def wait(client: "Client") -> None:
-        from quorate.primitives.ratelimit.shared import DistributedRateLimiter
-
+    async def wait(client: Client) -> None:
         limiter = DistributedRateLimiter(
             name, rate=parsed, on=client, mode="owner", burst=burst, timeout=invocation.timeout, fallback=False
         )
@@ -108,8 +105,6 @@ def _exec(command: list[str]) -> None:
     sys.stdout.flush()
     try:
         if sys.platform == "win32":  # There, `os.execvp` starts a new process and exits without waiting for it.
-            import subprocess
-
             raise ExitWith(subprocess.call(command))
         else:  # noqa: RET506  # mypy needs the branch.
             signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # Python ignores SIGPIPE, and the command would otherwise inherit that setting.

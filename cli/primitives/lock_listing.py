@@ -1,6 +1,6 @@
 """`quorate locks`: lists the holders, waiters and deadlocks of a backend, and force-releases locks."""
 
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -13,10 +13,16 @@ from quorate.cli.primitives.backend_selection import Use, with_backend
 from quorate.clock import unix_ms
 from quorate.text import visible
 from quorate.units import format_duration
-
-if TYPE_CHECKING:
-    from quorate.primitives.backends.interface import Backend, Contender
-    from quorate.primitives.coordination.lock_status import WaitEdge, WaitQueue
+lazy from quorate.primitives.backends.interface import KINDS, Backend, Contender
+lazy from quorate.primitives.coordination.lock_status import (
+    LISTED_MAX,
+    WaitEdge,
+    WaitQueue,
+    deadlock_cycles,
+    force_release,
+    list_wait_queues,
+    split_queue,
+)
 
 SHOWN_WAITERS_MAX = 3
 """The maximum number of waiters that the table names for each lock."""
@@ -46,14 +52,11 @@ def locks(
     - `quorate locks --break deploy`
     - `quorate locks --backend redis://localhost:6379`
     """
-    from quorate.primitives.backends.interface import KINDS
-    from quorate.primitives.coordination.lock_status import LISTED_MAX, deadlock_cycles, force_release, list_wait_queues, split_queue
-
     if kind not in (None, *KINDS):
         raise UsageError(f"--kind must be one of {', '.join(KINDS)}, got {output.without_passwords(kind or '')!r}")
     kinds = KINDS if kind is None else (kind,)
 
-    async def release(backend: "Backend", name: str) -> "list[WaitQueue]":
+    async def release(backend: Backend, name: str) -> list[WaitQueue]:
         held = [split_queue(each, name, queue) for each in kinds if name and (queue := await backend.contenders(each, name))]
         if len(held) > 1:
             raise UsageError(
@@ -88,7 +91,7 @@ def locks(
     require_complete(omissions, "--break also works for a lock that is not shown", has_acted=True)
 
 
-def _show(wait_queues: "list[WaitQueue]") -> None:
+def _show(wait_queues: list[WaitQueue]) -> None:
     columns = [
         Column("KIND"),
         Column("NAME"),
@@ -115,7 +118,7 @@ def _show(wait_queues: "list[WaitQueue]") -> None:
     output.table(columns, rows)
 
 
-def _report_force_release(wait_queues: "list[WaitQueue]", name: str, *, json: bool) -> None:
+def _report_force_release(wait_queues: list[WaitQueue], name: str, *, json: bool) -> None:
     taken = [holder for wait_queue in wait_queues for holder in wait_queue.holders]
     name = output.without_passwords(name)
     if json:
@@ -128,20 +131,20 @@ def _report_force_release(wait_queues: "list[WaitQueue]", name: str, *, json: bo
         raise ExitWith(Exit.NO)
 
 
-def _wait_queue_json(wait_queue: "WaitQueue") -> dict[str, Json]:
+def _wait_queue_json(wait_queue: WaitQueue) -> dict[str, Json]:
     holders, waiting = ([contender_json(each) for each in part] for part in (wait_queue.holders, wait_queue.waiting))
     return {"kind": wait_queue.kind, "name": wait_queue.name, "holders": holders, "waiting": waiting}
 
 
-def contender_json(who: "Contender") -> dict[str, Json]:
+def contender_json(who: Contender) -> dict[str, Json]:
     return {"who": who.who, "token": who.token, "since_ms": who.since_ms, "shared": who.is_shared, "note": who.note}
 
 
-def _wait_json(edge: "WaitEdge") -> dict[str, Json]:
+def _wait_json(edge: WaitEdge) -> dict[str, Json]:
     return {"who": edge.who.who, "kind": edge.wait_queue.kind, "name": edge.wait_queue.name, "for": edge.blocker.who}
 
 
-def _wait_text(edge: "WaitEdge") -> str:
+def _wait_text(edge: WaitEdge) -> str:
     queue = edge.wait_queue
     return f"{visible(edge.who.who)} waits for {queue.kind} {visible(queue.name)} behind {visible(edge.blocker.who)}"
 

@@ -8,7 +8,9 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from enum import IntEnum
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, NoReturn
+from typing import Annotated, NoReturn
+lazy import asyncio
+lazy from secrets import token_hex
 
 import typer
 
@@ -22,11 +24,12 @@ from quorate.platforms import USE_WSL, require_unix
 from quorate.primitives.errors import Busy
 from quorate.text import visible
 from quorate.waits import waiting_for
-
-if TYPE_CHECKING:
-    from quorate.cli.primitives.held_command import SignalForwarder
-    from quorate.primitives.backends.interface import Backend
-    from quorate.primitives.coordination.locks import Grant
+lazy from quorate.cli.primitives.held_command import SignalForwarder, run_held
+lazy from quorate.cli.primitives.lock_listing import contender_json
+lazy from quorate.primitives.backends.interface import Backend
+lazy from quorate.primitives.coordination.election import Election
+lazy from quorate.primitives.coordination.locks import BaseLock, Grant, Lock, ReadWriteLock, Semaphore
+lazy from quorate.primitives.coordination.once import OncePerPeriod, Skipped
 
 TTL_S = 10.0
 """The default TTL, which is the same as in the Python API."""
@@ -49,7 +52,7 @@ class CommandExit(IntEnum):
     NOT_FOUND = 127
 
 
-Execute = Callable[["Grant"], Awaitable[int | None]]
+type Execute = Callable[[Grant], Awaitable[int | None]]
 """A function that runs the command under a grant. It returns the exit code, or None if the lock was lost."""
 NameArgument = Annotated[
     str,
@@ -144,9 +147,7 @@ def lock(
         if shared or permits is not None:
             raise UsageError("--once-per needs an exclusive lock, so it cannot be combined with --shared or --permits")
 
-        async def run_once(backend: "Backend", execute: Execute) -> int:
-            from quorate.primitives.coordination.once import OncePerPeriod, Skipped
-
+        async def run_once(backend: Backend, execute: Execute) -> int:
             job = OncePerPeriod(
                 name,
                 period=once_per,
@@ -167,9 +168,7 @@ def lock(
 
         _run(invocation, run_once, command, timeout=timeout or 0)
 
-    def acquire(backend: "Backend") -> "Awaitable[Grant]":
-        from quorate.primitives.coordination.locks import BaseLock, Lock, ReadWriteLock, Semaphore
-
+    def acquire(backend: Backend) -> Awaitable[Grant]:
         primitive: BaseLock = Lock(name, on=backend, ttl=ttl, timeout=timeout)
         if permits is not None:
             primitive = Semaphore(name, permits=permits, on=backend, ttl=ttl, timeout=timeout)
@@ -208,15 +207,10 @@ def elect(
     if watch == bool(command):
         raise UsageError("specify either --watch or a command to run (after `--`), but not both")
 
-    def campaign(backend: "Backend") -> "Awaitable[Grant]":
-        from quorate.primitives.coordination.election import Election
-
+    def campaign(backend: Backend) -> Awaitable[Grant]:
         return Election(name, on=backend, ttl=ttl).campaign()
 
-    async def watch_leader(backend: "Backend") -> None:
-        from quorate.cli.primitives.lock_listing import contender_json
-        from quorate.primitives.coordination.election import Election
-
+    async def watch_leader(backend: Backend) -> None:
         async for leader in Election(name, on=backend).observe():
             if invocation.json:
                 output.document(None if leader is None else contender_json(leader))
@@ -231,7 +225,7 @@ def elect(
         with_backend(invocation, watch_leader, Use.WATCH)
 
 
-async def _hold(what: str, acquire: "Callable[[Backend], Awaitable[Grant]]", backend: "Backend", execute: Execute) -> int | None:
+async def _hold(what: str, acquire: Callable[[Backend], Awaitable[Grant]], backend: Backend, execute: Execute) -> int | None:
     with waiting_for(what):
         grant = await acquire(backend)
     try:
@@ -242,7 +236,7 @@ async def _hold(what: str, acquire: "Callable[[Backend], Awaitable[Grant]]", bac
 
 def _run(
     invocation: Invocation,
-    attempt: "Callable[[Backend, Execute], Awaitable[int | None]]",
+    attempt: Callable[[Backend, Execute], Awaitable[int | None]],
     command: list[str],
     *,
     timeout: float | None = None,
@@ -253,12 +247,7 @@ def _run(
     If `repeats` is true and the lock is lost, the lock is acquired again and the command is restarted.
     """
 
-    async def working(backend: "Backend") -> int:
-        import asyncio
-        from secrets import token_hex
-
-        from quorate.cli.primitives.held_command import SignalForwarder
-
+    async def working(backend: Backend) -> int:
         prefix = backend._task_prefix = os.environ.get(TASK_VARIABLE) or token_hex(4)
         if task := asyncio.current_task():
             task.set_name("command")
@@ -291,10 +280,8 @@ def _run(
     raise ExitWith(code)
 
 
-async def _run_with_grant(grant: "Grant", command: list[str], task: str, signals: "SignalForwarder") -> int | None:
+async def _run_with_grant(grant: Grant, command: list[str], task: str, signals: SignalForwarder) -> int | None:
     """Returns the command's exit code, or None if the command was terminated because the lock was lost or about to expire."""
-    from quorate.cli.primitives.held_command import run_held
-
     environment = os.environ | {"QUORATE_FENCE": str(grant.hold.token), TASK_VARIABLE: task}
     ended = await run_held(command, grant.hold, ttl=grant.hold._assured_s(grant.wanted.ttl), environment=environment, signals=signals)
     if not ended.is_lost:

@@ -2,7 +2,7 @@
 
 from collections.abc import Awaitable, Callable
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -14,10 +14,7 @@ from quorate.cli.output import Column, Json
 from quorate.clock import unix_ms
 from quorate.text import counted, visible
 from quorate.units import format_duration
-
-if TYPE_CHECKING:
-    from quorate.primitives.coordination.queue import DeadLetter, Queue
-
+lazy from quorate.primitives.coordination.queue import DeadLetter, Queue
 
 SHOWN_LENGTH = 60
 """The maximum number of characters that a table shows of a job's value or error message."""
@@ -114,9 +111,7 @@ def drop(invocation: Invocation, name: NameArgument, numbers: NumbersArgument = 
     _report(count, numbers, "dropped", json=invocation.json)
 
 
-def _with_queue[T](invocation: Invocation, name: str, work: "Callable[[Queue], Awaitable[T]]") -> T:
-    from quorate.primitives.coordination.queue import Queue
-
+def _with_queue[T](invocation: Invocation, name: str, work: Callable[[Queue], Awaitable[T]]) -> T:
     return invocation.with_client(lambda client: work(Queue(name, on=client)))
 
 
@@ -129,13 +124,13 @@ def _report(count: int, numbers: list[int] | None, verb: str, *, json: bool) -> 
         raise ExitWith(Exit.NO)
 
 
-def _letter_row(letter: "DeadLetter") -> list[str]:
+def _letter_row(letter: DeadLetter) -> list[str]:
     texts = [visible(letter.error.encode()), visible(letter.value)]
     shown = [text if len(text) <= SHOWN_LENGTH else f"{text[:SHOWN_LENGTH]}..." for text in texts]
     return [str(letter.number), str(letter.attempts), format_duration(max(0, unix_ms() - letter.died_ms)), *shown]
 
 
-def _letter_json(letter: "DeadLetter") -> dict[str, Json]:
+def _letter_json(letter: DeadLetter) -> dict[str, Json]:
     details: dict[str, Json] = {"attempts": letter.attempts, "died_ms": letter.died_ms, "error": letter.error}
     return {"number": letter.number, **output.json_bytes("value", letter.value), **details}
 

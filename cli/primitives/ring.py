@@ -1,6 +1,6 @@
 """`quorate ring`: maps keys to nodes with consistent hashing, for shell scripts."""
 
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -8,9 +8,7 @@ from quorate.cli import output
 from quorate.cli.exits import UsageError
 from quorate.cli.options import JsonOption
 from quorate.cli.output import Column
-
-if TYPE_CHECKING:
-    from quorate.primitives.hashing.ring import HashRing
+lazy from quorate.primitives.hashing.ring import HashRing, Ketama
 
 
 def ring(
@@ -36,8 +34,6 @@ def ring(
     - `quorate ring a b c --key user/42`
     - `quorate ring cache-1 cache-2=2 --key user/42 --count 2`
     """
-    from quorate.primitives.hashing.ring import HashRing, Ketama
-
     made = (Ketama if ketama else HashRing)(dict(map(_weighted, nodes)))
     if not key:
         _show_shares(made, json=json)
@@ -60,7 +56,7 @@ def _weighted(node: str) -> tuple[str, float]:
         raise UsageError(f"the weight in NAME=WEIGHT must be a number, got {node!r}") from None
 
 
-def _show_shares(ring: "HashRing", *, json: bool) -> None:
+def _show_shares(ring: HashRing, *, json: bool) -> None:
     shares = ring.shares()
     if json:
         output.document(shares)

@@ -10,6 +10,7 @@ from quorate.cli.invocation import Invocation
 from quorate.cli.options import common_options
 from quorate.cli.output import Column
 from quorate.cli.primitives.backend_selection import Use, with_backend
+lazy from quorate.primitives.coordination.once import read_runs, run_to_json
 
 
 @common_options(backend=True)
@@ -28,8 +29,6 @@ def runs(
     - `quorate runs`
     - `quorate runs nightly-report --reset`
     """
-    from quorate.primitives.coordination.once import read_runs, run_to_json
-
     if reset:
         if name is None:
             raise UsageError("--reset needs the name of a job")

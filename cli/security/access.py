@@ -5,7 +5,7 @@ import sys
 from collections.abc import Awaitable, Callable
 from getpass import getpass
 from io import BytesIO
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -23,11 +23,12 @@ from quorate.errors import Forbidden
 from quorate.inputs.files import SECRET_BYTES_MAX, InputTooLarge, read_lines
 from quorate.inputs.values import split_list
 from quorate.units import format_duration
-
-if TYPE_CHECKING:
-    from quorate.cluster.client import Client
-    from quorate.cluster.client.access import AccessAdministration, NodeResponses, UserInfo
-
+lazy from quorate.cluster.client import Client
+lazy from quorate.cluster.client.access import AccessAdministration, NodeResponses, UserInfo, call_all_nodes
+lazy from quorate.cluster.kv_api import commands
+lazy from quorate.cluster.security.access.audit import Refusals
+lazy from quorate.cluster.security.access.owners import tag_of
+lazy from quorate.cluster.security.access.secrets import new_token, password_digest, token_digest
 
 USER_HELP = """Add and remove users, and manage their roles, tokens, passwords and limits.
 
@@ -84,10 +85,8 @@ GroupOption = Annotated[
 ]
 
 
-def _administer[T](invocation: Invocation, work: "Callable[[AccessAdministration], Awaitable[T]]") -> T:
-    from quorate.cluster.client.access import AccessAdministration
-
-    async def working(client: "Client") -> T:
+def _administer[T](invocation: Invocation, work: Callable[[AccessAdministration], Awaitable[T]]) -> T:
+    async def working(client: Client) -> T:
         try:
             access = await AccessAdministration.begin(client.group(DEFAULT_GROUP), timeout=invocation.timeout)
         except Forbidden as refusal:
@@ -176,8 +175,6 @@ def token(
     - `quorate user token shop >shop.token`
     - `quorate user token shop --retire`
     """
-    from quorate.cluster.security.access.secrets import new_token, token_digest
-
     if retire:
         _change(invocation, Change.RETIRE_TOKEN, name, message=f"Only the newest token of {name} is valid.")
     else:
@@ -199,8 +196,6 @@ def password(
     - `quorate user password ada`
     - `quorate user password ada <password.txt`
     """
-    from quorate.cluster.security.access.secrets import password_digest
-
     digest = b"" if remove else password_digest(_read_password(name))
     message = f"User {name} has {'no' if remove else 'a new'} password."
     _change(invocation, Change.SET_PASSWORD, name, digest, message=message)
@@ -263,8 +258,6 @@ def list_users(invocation: Invocation) -> None:
 
     - `quorate user list`
     """
-    from quorate.cluster.client.access import UserInfo
-
     administrators, added, _ = _administer(invocation, _read_access_state)
     users = dict.fromkeys(administrators, UserInfo()) | added
     if invocation.json:
@@ -283,7 +276,7 @@ def list_users(invocation: Invocation) -> None:
     output.table([Column("USER"), Column("ROLES"), Column("PASSWORD"), *numbers], rows)
 
 
-async def _read_access_state(access: "AccessAdministration") -> "tuple[list[str], dict[str, UserInfo], dict[str, list[Grant]]]":
+async def _read_access_state(access: AccessAdministration) -> tuple[list[str], dict[str, UserInfo], dict[str, list[Grant]]]:
     return access.administrators, *await access.read()
 
 
@@ -356,8 +349,6 @@ def _grants(invocation: Invocation, words: str, prefix: str | None, key: str | N
 
 
 def _bounds(prefix: str | None, key: str | None, end: str | None) -> tuple[bytes, bytes]:
-    from quorate.cluster.kv_api import commands
-
     match prefix, key, end:
         case str(beginning), None, None:
             return commands.prefix(output.bytes_of(beginning))
@@ -422,8 +413,6 @@ def check(
     - `quorate access check shop read --prefix app/`
     - `quorate access check shop operate`
     """
-    from quorate.cluster.security.access.owners import tag_of
-
     asked = _grants(invocation, verbs, prefix, key, None, group)
     administrators, users, roles = _administer(invocation, _read_access_state)
     rights = PermissionSet([grant for role in users[name].roles for grant in roles[role]] if name in users else [], tag_of(name))
@@ -449,8 +438,6 @@ def refused(invocation: Invocation) -> None:
 
     - `quorate access refused`
     """
-    from quorate.cluster.security.access.audit import Refusals
-
     answers = query_all_nodes(invocation, "access_refused")
     found = [
         (node, Refusals(*row[: len(Refusals._fields)])) for node, rows in answers.results.items() if isinstance(rows, list) for row in rows
@@ -481,17 +468,15 @@ def refused(invocation: Invocation) -> None:
     exit_if_incomplete(answers)
 
 
-def query_all_nodes(invocation: Invocation, method: str) -> "NodeResponses":
+def query_all_nodes(invocation: Invocation, method: str) -> NodeResponses:
     """Calls a method on every node and returns the responses. Raises an error if no node responds."""
-    from quorate.cluster.client.access import call_all_nodes
-
     answers = invocation.with_client(lambda client: call_all_nodes(client, method))
     if not answers.results:
         raise next(iter(answers.errors.values()))
     return answers
 
 
-def exit_if_incomplete(answers: "NodeResponses") -> None:
+def exit_if_incomplete(answers: NodeResponses) -> None:
     for node, error in answers.errors.items():
         output.error_line(f"uncertain: {node} is missing from the result: {error.message}")
     if answers.errors:
@@ -499,5 +484,5 @@ def exit_if_incomplete(answers: "NodeResponses") -> None:
 
 
 def add_to(app: typer.Typer) -> None:
-    for name, commands in (("user", user_app), ("role", role_app), ("access", access_app)):
-        app.add_typer(commands, name=name, rich_help_panel="Security")
+    for name, group in (("user", user_app), ("role", role_app), ("access", access_app)):
+        app.add_typer(group, name=name, rich_help_panel="Security")

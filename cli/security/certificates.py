@@ -15,6 +15,10 @@ from quorate.cli.output import Column
 from quorate.cli.security.access import exit_if_incomplete, query_all_nodes
 from quorate.clock import utc_now
 from quorate.cluster.security.access.changes import NAME
+lazy from quorate.cluster.client.access import SecurityStatus
+lazy from quorate.cluster.security.tls import authority
+lazy from quorate.cluster.security.tls.pem import CERTIFICATE, PemFile
+lazy from quorate.cluster.wire.tcp import checked_host
 
 DAYS_DEFAULT = 365
 EXPIRY_WARNING = timedelta(days=30)
@@ -75,8 +79,6 @@ def create(
     - `quorate certificates create certificates --user shop`
     - `quorate certificates create renewed --signed-by certificates --node n1=10.0.0.1`
     """
-    from quorate.cluster.security.tls import authority
-
     hosts: dict[str, list[str]] = {}
     for given in nodes or []:
         name, _, listed = given.partition("=")
@@ -103,8 +105,6 @@ def create(
 
 def _checked_host(host: str) -> str:
     """Validates a host name, an IP address or a wildcard name. Raises ValueError if it is invalid."""
-    from quorate.cluster.wire.tcp import checked_host
-
     if "*" not in host:
         return checked_host(host)
     if not host.startswith("*.") or host.rstrip(".").count(".") < 2 or "*" in host[1:]:
@@ -130,8 +130,6 @@ def show(
     - `quorate certificates show`
     - `quorate certificates show certificates`
     """
-    from quorate.cluster.client.access import SecurityStatus
-
     if paths:
         invocation.check_options("certificates show FILE", honoured=())
         _show(_in_files(paths), [], json=invocation.json)
@@ -154,8 +152,6 @@ def show(
 
 
 def _in_files(paths: list[Path]) -> list[_Expiry]:
-    from quorate.cluster.security.tls import authority
-
     files = [file for path in paths for file in (_certificate_files(path) if path.is_dir() else [path])]
     if not files:
         raise UsageError(f"{paths[0]} has no .pem, .crt or .cer file that contains a certificate")
@@ -164,8 +160,6 @@ def _in_files(paths: list[Path]) -> list[_Expiry]:
 
 def _certificate_files(directory: Path) -> list[Path]:
     """Returns the certificate files in a directory. It skips keys and signing requests, which many tools also save as .pem."""
-    from quorate.cluster.security.tls.pem import CERTIFICATE, PemFile
-
     files = [file for file in sorted(directory.iterdir()) if file.suffix.lower() in (".pem", ".crt", ".cer") and file.is_file()]
     for file in files.copy():
         with suppress(OSError):  # The error is reported later, when the file is shown.

@@ -3,7 +3,7 @@
 from collections.abc import Awaitable
 from itertools import islice
 from random import Random
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -18,10 +18,8 @@ from quorate.cli.options import (
 from quorate.cli.output import Json
 from quorate.errors import QuorateError
 from quorate.quantiles import quantile
-
-if TYPE_CHECKING:
-    from quorate.cluster.client import Client
-    from quorate.testkit.closed_loop import LoadDriver
+lazy from quorate.cluster.client import Client
+lazy from quorate.testkit.closed_loop import LoadDriver
 
 KINDS = ("put", "get", "mixed")
 SECONDS_DEFAULT = 5.0
@@ -70,9 +68,7 @@ def bench(
     wanted = consistency(level)
     value, rng = b"x" * size, Random(0)
 
-    async def work(client: "Client") -> "LoadDriver":
-        from quorate.testkit.closed_loop import LoadDriver
-
+    async def work(client: Client) -> LoadDriver:
         def write() -> Awaitable[object]:
             return client.put(f"{PREFIX}{rng.randrange(keys):08}", value)
 

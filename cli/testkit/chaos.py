@@ -6,21 +6,28 @@ in the foreground and ends the fault before exiting, whatever the reason for the
 
 import asyncio
 from contextlib import suppress
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
+lazy from dataclasses import asdict
 
 import typer
 from typer.core import TyperGroup
+lazy from typer._click import Command, Context
 
 from quorate.cli import output
 from quorate.cli.exits import Exit, ExitWith, UsageError
 from quorate.cli.invocation import Invocation
 from quorate.cli.options import common_options
 from quorate.cli.testkit import chaos_report, chaos_run
-
-if TYPE_CHECKING:
-    from typer._click import Command, Context
-
-    from quorate.cluster.targets import Target
+lazy from quorate.cli.testkit import chaos_views
+lazy from quorate.cli.testkit.chaos_faults import command
+lazy from quorate.cli.testkit.chaos_views import event_line
+lazy from quorate.cluster.client.faults import LINK
+lazy from quorate.cluster.targets import Target
+lazy from quorate.testkit.chaos.faults.devices import NodeFaults, restart_if_stopped
+lazy from quorate.testkit.chaos.faults.healing import describe_result
+lazy from quorate.testkit.chaos.faults.injector import FaultInjector
+lazy from quorate.testkit.chaos.faults.links import ProxyClient, control_address
+lazy from quorate.testkit.chaos.faults.vocabulary import VERBS
 
 HELP = """Inject faults into a cluster, and check the responses that its clients received.
 
@@ -53,16 +60,12 @@ class FaultGroup(TyperGroup):
     The fault definitions are imported only when they are needed.
     """
 
-    def list_commands(self, ctx: "Context") -> list[str]:
-        from quorate.testkit.chaos.faults.vocabulary import VERBS
-
+    def list_commands(self, ctx: Context) -> list[str]:
         return [*super().list_commands(ctx), *VERBS]
 
-    def get_command(self, ctx: "Context", cmd_name: str) -> "Command":
+    def get_command(self, ctx: Context, cmd_name: str) -> Command:
         found = super().get_command(ctx, cmd_name)
         if found is None:
-            from quorate.cli.testkit.chaos_faults import command
-
             found = command(cmd_name)
         if found is None:
             raise UsageError(f"unknown fault {cmd_name!r}; the commands are {', '.join(self.list_commands(ctx))}")
@@ -103,12 +106,7 @@ def heal(
         raise ExitWith(Exit.NO)
 
 
-async def _heal(cluster: "Target", *, json: bool) -> bool:
-    from dataclasses import asdict
-
-    from quorate.testkit.chaos.faults.healing import describe_result
-    from quorate.testkit.chaos.faults.injector import FaultInjector
-
+async def _heal(cluster: Target, *, json: bool) -> bool:
     async with FaultInjector(cluster) as injector:
         healed = await injector.heal()
     if json:
@@ -119,11 +117,7 @@ async def _heal(cluster: "Target", *, json: bool) -> bool:
     return healed.healed
 
 
-async def _heal_one(cluster: "Target", id: str, *, json: bool) -> bool:
-    from quorate.cluster.client.faults import LINK
-    from quorate.testkit.chaos.faults.devices import NodeFaults, restart_if_stopped
-    from quorate.testkit.chaos.faults.links import ProxyClient, control_address
-
+async def _heal_one(cluster: Target, id: str, *, json: bool) -> bool:
     nodes, how = NodeFaults(cluster), "healed"
     affected = [name for name, fault in await nodes.reported() if fault.id == id and fault.kind != LINK]
     for name in affected:
@@ -150,13 +144,9 @@ def status(invocation: Invocation) -> None:
     - `quorate chaos status`
     - `quorate chaos status --json`
     """
-    from quorate.cli.testkit import chaos_views
-
     cluster = invocation.target()
 
     async def look() -> None:
-        from quorate.testkit.chaos.faults.injector import FaultInjector
-
         async with FaultInjector(cluster) as injector:
             view = await injector.status()
         if invocation.json:
@@ -183,16 +173,13 @@ def events(
     - `quorate chaos events`
     - `quorate chaos events --since 0 --frames --json`
     """
-    from quorate.cli.testkit.chaos_views import event_line
-    from quorate.testkit.chaos.faults.links import ProxyClient, control_address
-
     address = control_address(invocation.target())
 
     async def follow() -> None:
         async with ProxyClient(address) as control:
             async for event in control.events(since):
                 if frames or event.get("event") != "frame":
-                    output.line(event_line(event, json=invocation.json))
+                    output.line(event_line(event, is_json=invocation.json))
 
     with suppress(KeyboardInterrupt):  # Ctrl-C is the normal way to exit.
         asyncio.run(follow())

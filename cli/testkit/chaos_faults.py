@@ -8,11 +8,12 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import cache
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 from typer.main import get_command_from_info
 from typer.models import CommandInfo
+lazy from typer._click import Command
 
 from quorate.cli import output
 from quorate.cli.invocation import Invocation
@@ -25,13 +26,10 @@ from quorate.testkit.chaos.faults import units
 from quorate.testkit.chaos.faults.kinds import Fault, LinkFault, NodeFault
 from quorate.testkit.chaos.faults.vocabulary import SYNONYMS, VERBS, parse, usage
 from quorate.units import format_duration
-
-if TYPE_CHECKING:
-    from typer._click import Command
-
-    from quorate.cluster.targets import Target
-    from quorate.testkit.chaos.faults.injection import Injection
-    from quorate.testkit.chaos.faults.injector import FaultInjector
+lazy from quorate.cluster.targets import Target
+lazy from quorate.testkit.chaos.faults.fault_watchdog import FaultWatchdog
+lazy from quorate.testkit.chaos.faults.injection import Injection
+lazy from quorate.testkit.chaos.faults.injector import FaultInjector
 
 TTL = "30s"
 STOP_SIGNALS = existing_signals("SIGINT", "SIGTERM", "SIGHUP")
@@ -39,7 +37,7 @@ STOP_SIGNALS = existing_signals("SIGINT", "SIGTERM", "SIGHUP")
 
 
 @cache
-def command(word: str) -> "Command | None":
+def command(word: str) -> Command | None:
     """Returns the command for a fault name, such as `isolate`, or for a synonym of that name. Returns None if the word is unknown."""
     verb = SYNONYMS.get(folded(word), folded(word))
     if verb not in VERBS:
@@ -94,13 +92,10 @@ def _help(verb: str) -> str:
     return "\n\n".join(words)
 
 
-async def _inject(invocation: Invocation, cluster: "Target", fault: Fault, ttl_s: float, seed: int, *, hold: bool) -> None:
+async def _inject(invocation: Invocation, cluster: Target, fault: Fault, ttl_s: float, seed: int, *, hold: bool) -> None:
     """Injects a fault and prints the result. If this process is killed, a watchdog process ends any fault that does not expire
     by itself.
     """
-    from quorate.testkit.chaos.faults.fault_watchdog import FaultWatchdog
-    from quorate.testkit.chaos.faults.injector import FaultInjector
-
     guard = FaultWatchdog(cluster)
     async with FaultInjector(cluster) as injector, _signals_cancel():
         try:
@@ -127,7 +122,7 @@ async def _inject(invocation: Invocation, cluster: "Target", fault: Fault, ttl_s
         output.line(invocation.addressed(_started_line(injection)))
 
 
-async def _hold(injector: "FaultInjector", injection: "Injection", *, json: bool) -> None:
+async def _hold(injector: FaultInjector, injection: Injection, *, json: bool) -> None:
     """Waits until the fault expires, is healed or is interrupted, and then ends the fault."""
     try:
         if not json:
@@ -153,7 +148,7 @@ async def _signals_cancel() -> AsyncIterator[None]:
             loop.remove_signal_handler(number)
 
 
-def _started_line(injection: "Injection") -> str:
+def _started_line(injection: Injection) -> str:
     words = f"{injection.text}: active for {format_duration(injection.ttl_s * 1000, 'parseable')}"
     if isinstance(injection.fault, LinkFault):
         words += f" on {', '.join(injection.links)}. Run `quorate chaos heal {injection.id}` to end it."
@@ -163,12 +158,12 @@ def _started_line(injection: "Injection") -> str:
     return f"{words}. The node ends the fault automatically. Run `quorate chaos heal` to end all faults now."
 
 
-def _ended_lines(injection: "Injection") -> list[str]:
+def _ended_lines(injection: Injection) -> list[str]:
     touched = ", ".join(f"{what} {count:,}" for what, count in injection.touched.items()) or "not counted"
     return [f"{injection.text}: ended. Affected: {touched}.", *injection.notes]
 
 
-def _as_json(injection: "Injection") -> dict[str, Json]:
+def _as_json(injection: Injection) -> dict[str, Json]:
     return {
         "id": injection.id,
         "fault": str(injection.fault),

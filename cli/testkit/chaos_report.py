@@ -13,6 +13,8 @@ from quorate.cli import output
 from quorate.cli.exits import Exit, ExitWith, Misused
 from quorate.cli.options import JsonOption
 from quorate.cli.testkit.verification import VerifyCommand
+lazy from quorate.testkit.chaos.record import BadRecord, read
+lazy from quorate.testkit.chaos.report.page import write_report
 
 
 def report(
@@ -45,9 +47,6 @@ def report(
     - `quorate chaos report run.json`
     - `quorate chaos report run.json --output report.html`
     """
-    from quorate.testkit.chaos.record import BadRecord, read
-    from quorate.testkit.chaos.report.page import write_report
-
     page = to or record.with_suffix(".html")
     if page == record:
         raise Misused(f"the report would overwrite its input file {page}; specify another file with --output")

@@ -9,7 +9,7 @@ import os
 import secrets
 import tempfile
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -23,13 +23,22 @@ from quorate.errors import BadRequest
 from quorate.inputs.files import exists
 from quorate.testkit.chaos.faults.kinds import NotAFault
 from quorate.text import counted
-
-if TYPE_CHECKING:
-    from quorate.cluster.targets import Target
-    from quorate.testkit.chaos.record import FaultBand, RunRecord
-    from quorate.testkit.chaos.run import RunOptions
-    from quorate.testkit.chaos.scenario import Scenario
-    from quorate.testkit.chaos.workloads.workload import Workload
+lazy from quorate.cluster.security.tls.credentials import VARIABLES
+lazy from quorate.cluster.targets import Target
+lazy from quorate.protocols.engines import ENGINES
+lazy from quorate.testkit.chaos import scenario_files
+lazy from quorate.testkit.chaos.checks.resource_growth import format_growth, growth_summary, growths
+lazy from quorate.testkit.chaos.execution import execute
+lazy from quorate.testkit.chaos.faults.units import long_duration_ms
+lazy from quorate.testkit.chaos.overrides import overrides_of
+lazy from quorate.testkit.chaos.record import FaultBand, RunRecord
+lazy from quorate.testkit.chaos.run import HISTORY, STATES_MAX, RunOptions
+lazy from quorate.testkit.chaos.scenario import Scenario
+lazy from quorate.testkit.chaos.schedule import Unplannable, schedule
+lazy from quorate.testkit.chaos.workloads import KEYS, named
+lazy from quorate.testkit.chaos.workloads.workload import Workload
+lazy from quorate.testkit.chaos.yaml_tree import BadScenario
+lazy from quorate.testkit.checkers.verdict import Budget
 
 ENGINE_DEFAULT = "raft"
 SEED_BITS = 31
@@ -94,9 +103,6 @@ def run(
     - `quorate chaos run mine.yaml --data ./cluster --json | jq -r .verdict`
     - `quorate chaos run --workload transactions`
     """
-    from quorate.testkit.chaos import scenario_files
-    from quorate.testkit.chaos.yaml_tree import BadScenario
-
     kind = _workload(workload)
     if scenario is None and not kind.scenario:
         raise Misused("SCENARIO is required: specify a name from `quorate chaos scenarios`, or a .yaml file")
@@ -121,9 +127,7 @@ def run(
     raise ExitWith(record.verdict.exit_code)
 
 
-def _workload(name: str | None) -> "type[Workload]":
-    from quorate.testkit.chaos.workloads import KEYS, named
-
+def _workload(name: str | None) -> type[Workload]:
     try:
         return named(name or KEYS)
     except BadRequest as error:
@@ -131,17 +135,13 @@ def _workload(name: str | None) -> "type[Workload]":
 
 
 def _seconds(text: str) -> float:
-    from quorate.testkit.chaos.faults.units import long_duration_ms
-
     try:
         return long_duration_ms("--duration", text) / 1_000
     except NotAFault as error:
         raise Misused(error.message) from None
 
 
-def _engine(scenario: "Scenario", engine: str | None) -> str:
-    from quorate.protocols.engines import ENGINES
-
+def _engine(scenario: Scenario, engine: str | None) -> str:
     if engine is not None and engine not in ENGINES:
         raise Misused(f"--engine must be one of {', '.join(ENGINES)}, got {engine!r}")
     if engine and scenario.engine and engine != scenario.engine:
@@ -150,7 +150,7 @@ def _engine(scenario: "Scenario", engine: str | None) -> str:
 
 
 def _run_options(
-    scenario: "Scenario",
+    scenario: Scenario,
     word: str,
     engine: str,
     seed: int | None,
@@ -158,12 +158,7 @@ def _run_options(
     out: Path | None,
     check_limit: float,
     workload: str | None,
-) -> "RunOptions":
-    from quorate.testkit.chaos.run import HISTORY, STATES_MAX, RunOptions
-    from quorate.testkit.chaos.schedule import Unplannable, schedule
-    from quorate.testkit.chaos.workloads import KEYS
-    from quorate.testkit.checkers.verdict import Budget
-
+) -> RunOptions:
     chosen = secrets.randbits(SEED_BITS) if seed is None else seed
     try:
         schedule(scenario, chosen, duration_s)
@@ -180,10 +175,7 @@ def _run_options(
     return RunOptions(scenario, engine, chosen, duration_s, directory.absolute(), word, budget, workload or KEYS)
 
 
-def _run(options: "RunOptions", target: "Target | None", *, quiet: bool) -> "RunRecord":
-    from quorate.cluster.security.tls.credentials import VARIABLES
-    from quorate.testkit.chaos.execution import execute
-
+def _run(options: RunOptions, target: Target | None, *, quiet: bool) -> RunRecord:
     # Workloads create their own clients, some in other processes. Those clients read the environment, which must therefore hold the
     # target's credentials and no others.
     credentials = target.credentials.as_environment() if target is not None else {}
@@ -203,9 +195,7 @@ def _run(options: "RunOptions", target: "Target | None", *, quiet: bool) -> "Run
         raise ExitWith(Exit.INTERRUPTED) from None
 
 
-def _show(record: "RunRecord", directory: Path) -> None:
-    from quorate.testkit.chaos.checks.resource_growth import format_growth, growth_summary, growths
-
+def _show(record: RunRecord, directory: Path) -> None:
     output.line(f"{record.verdict.value.upper()}  {record.name} ({record.engine}, seed {record.seed})")
     for reason in record.reasons:
         output.line(f"  {reason}")
@@ -232,10 +222,8 @@ def _show(record: "RunRecord", directory: Path) -> None:
     output.line(f"Report, record, history and available logs: {directory}")
 
 
-def _interval(band: "FaultBand", record: "RunRecord") -> tuple[str, str]:
+def _interval(band: FaultBand, record: RunRecord) -> tuple[str, str]:
     """Returns when a fault began, and for how long it was in force."""
-    from quorate.testkit.chaos.overrides import overrides_of
-
     lasted_ms = (record.duration_ms if band.end_ms is None else band.end_ms) - band.start_ms
     early = " (ended early)" if band.planned_end_ms else " (in part)" if band.ended_early else ""
     if band in record.faults and overrides_of(band, record.faults, record.duration_ms):
@@ -257,8 +245,6 @@ def scenarios(json: JsonOption = False) -> None:
     - `quorate chaos scenarios`
     - `quorate chaos scenarios --json | jq -r '.[] | select(.control | not) | .name'`
     """
-    from quorate.testkit.chaos import scenario_files
-
     found = [scenario_files.named(name) for name in scenario_files.names()]
     if json:
         output.document(

@@ -1,18 +1,16 @@
 """Formats the state of the fault proxy and the nodes for `quorate chaos status` and `quorate chaos events`."""
 
+import json
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, cast
 
 from quorate.cli import output
 from quorate.cli.output import Column, Json
 from quorate.clock import NS_PER_MS, NS_PER_S
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.units import format_duration, format_number, format_size
-
-if TYPE_CHECKING:
-    from quorate.testkit.chaos.faults.devices import DeviceState
-    from quorate.testkit.chaos.faults.injector import ClusterView, NodeView
-    from quorate.testkit.chaos.faults.links import LinkView
+lazy from quorate.testkit.chaos.faults.devices import DeviceState
+lazy from quorate.testkit.chaos.faults.injector import ClusterView, NodeView
+lazy from quorate.testkit.chaos.faults.links import LinkView
 
 DISK_FAULT_LABELS = {"stall": "stalled", "skip_sync": "lying", "fail_write": "full", "fail_sync": "failing", "free_bytes": "nearly full"}
 CLIENT = "client"
@@ -32,7 +30,7 @@ LINK_FAULT_LABELS = {
 NODE_COLUMNS = (Column("NODE"), Column("PROCESS"), Column("ROLE"), Column("TERM", number=True), Column("DISK"), Column("CLOCK"))
 
 
-def describe_link(link: "LinkView") -> str:
+def describe_link(link: LinkView) -> str:
     """Returns a short description of a link's behaviour, such as "open", "cut" or "50ms±30ms pareto, drop 10%"."""
     if link.state == "toxic":
         return "toxics"
@@ -59,7 +57,7 @@ def _number(fault: Mapping[str, object], name: str) -> float:
     return value if isinstance(value, (int, float)) and not isinstance(value, bool) else 0
 
 
-def show(view: "ClusterView", addressed: Callable[[str], str] = str) -> None:
+def show(view: ClusterView, addressed: Callable[[str], str] = str) -> None:
     cells = [_node_row(name, node) for name, node in view.nodes.items()]
     output.table(NODE_COLUMNS, cells)
     for fault in view.member_faults:
@@ -84,23 +82,23 @@ def show(view: "ClusterView", addressed: Callable[[str], str] = str) -> None:
         output.line("No link faults are active.")
 
 
-def _cell(links: Mapping[str, "LinkView"], source: str, destination: str) -> str:
+def _cell(links: Mapping[str, LinkView], source: str, destination: str) -> str:
     link = links.get(f"{source}>{destination}")
     return "" if link is None else describe_link(link)
 
 
-def _is_faulty_for_clients(link: "LinkView") -> bool:
+def _is_faulty_for_clients(link: LinkView) -> bool:
     return CLIENT in link.name.split(">") and link.state != OPEN
 
 
-def _node_row(name: str, node: "NodeView") -> list[str]:
+def _node_row(name: str, node: NodeView) -> list[str]:
     group = node.status.groups.get(DEFAULT_GROUP) if node.status is not None else None
     role, term = (group.role, str(group.term)) if group is not None else ("", "")
     process = node.process if node.status is not None or node.process != "running" else "silent"
     return [name, process, role, term, _describe_disk(node.devices), _describe_clock(node.devices)]
 
 
-def _describe_disk(devices: "DeviceState | None") -> str:
+def _describe_disk(devices: DeviceState | None) -> str:
     if devices is None or not devices.disk:
         return ""
     disk, labels = devices.disk, []
@@ -110,7 +108,7 @@ def _describe_disk(devices: "DeviceState | None") -> str:
     return f"{', '.join(labels)}{_left(devices.disk_ends_in_ms)}"
 
 
-def _describe_clock(devices: "DeviceState | None") -> str:
+def _describe_clock(devices: DeviceState | None) -> str:
     if devices is None or not (devices.clock_offset_ms or devices.clock_drift_ppm):
         return ""
     drift = f", {devices.clock_drift_ppm:+} ppm" if devices.clock_drift_ppm else ""
@@ -121,7 +119,7 @@ def _left(ms: int) -> str:
     return f" ({format_duration(ms)} left)" if ms else ""
 
 
-def as_json(view: "ClusterView") -> dict[str, Json]:
+def as_json(view: ClusterView) -> dict[str, Json]:
     nodes: dict[str, Json] = {}
     for name, node in view.nodes.items():
         group = node.status.groups.get(DEFAULT_GROUP) if node.status is not None else None
@@ -153,10 +151,10 @@ def as_json(view: "ClusterView") -> dict[str, Json]:
     }
 
 
-def event_line(event: Mapping[str, object], *, json: bool) -> str:
+def event_line(event: Mapping[str, object], *, is_json: bool) -> str:
     """Formats one event of the fault proxy as a line of text or JSON."""
-    if json:
-        return output.json_text(cast(output.Json, event))
+    if is_json:
+        return json.dumps(event)
     time_ns, rest = event.get("time_ns"), {name: value for name, value in event.items() if name not in ("event", "number", "time_ns")}
     clock = f"{time_ns / NS_PER_S:.3f}" if isinstance(time_ns, int) else ""
     facts = "  ".join(f"{name}={_fact(value)}" for name, value in rest.items())

@@ -3,7 +3,8 @@
 import json as jsons
 import shutil
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
+lazy from importlib.metadata import entry_points
 
 import typer
 
@@ -11,11 +12,17 @@ from quorate.cli import output
 from quorate.cli.exits import Exit, ExitWith, UsageError
 from quorate.cli.output import progress
 from quorate.inputs.values import split_list
-
-if TYPE_CHECKING:
-    from quorate.testkit.comparison.live import Plan
-    from quorate.testkit.comparison.results import Results
-    from quorate.testkit.comparison.simulated import Effort, Trial
+lazy from quorate.protocols.engines import ENGINES
+lazy from quorate.testkit.chaos.workloads import named
+lazy from quorate.testkit.comparison import engines as known_engines, table
+lazy from quorate.testkit.comparison.engines import fails_over_automatically, timing
+lazy from quorate.testkit.comparison.live import Plan, measure
+lazy from quorate.testkit.comparison.page import render
+lazy from quorate.testkit.comparison.results import ELECTIONS, LAGS, TEXTBOOK, TEXTBOOK_LAG_MAX, Results
+lazy from quorate.testkit.comparison.serialization import results_to_json
+lazy from quorate.testkit.comparison.simulated import Effort, Trial, election_steps, simulate, steps
+lazy from quorate.testkit.engine_simulator.measuring.agreement import ALGORITHMS
+lazy from quorate.testkit.machine import facts
 
 SEEDS = 100
 SEEDS_QUICK = 15
@@ -138,14 +145,6 @@ def compare(
     - `quorate compare --live-only --seconds 5 --rounds 10`
     - `quorate compare --live-only --workload orders`
     """
-    from quorate.protocols.engines import ENGINES
-    from quorate.testkit.chaos.workloads import named
-    from quorate.testkit.comparison import engines as known_engines
-    from quorate.testkit.comparison.live import Plan
-    from quorate.testkit.comparison.results import LAGS, Results
-    from quorate.testkit.comparison.simulated import Effort, steps
-    from quorate.testkit.machine import facts
-
     if live_only and (simulated_only or quick):
         raise UsageError("--live-only cannot be combined with --simulated-only or --quick, which skip the live nodes")
     if workload is not None and (simulated_only or quick):
@@ -192,53 +191,39 @@ def _check(file: Path | None) -> None:
         raise UsageError(f"cannot write {file}: specify a file in an existing directory")
 
 
-def _elections(engines: tuple[str, ...], seeds: int, workers: int | None) -> "Results":
+def _elections(engines: tuple[str, ...], seeds: int, workers: int | None) -> Results:
     """Compares standalone leader election algorithms, which use no log, with the leader election of the consensus engines."""
-    from quorate.testkit.comparison.engines import fails_over_automatically, timing
-    from quorate.testkit.comparison.results import ELECTIONS, Results
-    from quorate.testkit.comparison.simulated import Effort, election_steps
-    from quorate.testkit.engine_simulator.measuring.agreement import ALGORITHMS
-    from quorate.testkit.machine import facts
-
     results = Results((*ALGORITHMS, *filter(fails_over_automatically, engines)), facts=facts() | {"timing": timing()}, about=ELECTIONS)
     results.facts["simulated"] = f"seeds 0 to {seeds - 1}, fewer for more expensive measurements"
     _simulate(election_steps(results.engines, Effort(seeds, ())), workers, results)
     return results
 
 
-def _transactions(plan: "Plan") -> "Results":
+def _transactions(plan: Plan) -> Results:
     """Compares the transaction modes. The measurement code is loaded through an entry point, because this layer must not import it
     directly.
     """
-    from importlib.metadata import entry_points
-
     [measure] = [point.load() for point in entry_points(group="quorate.comparisons", name="transactions")]
     with progress(1, silent=False) as show:
         results: Results = measure(plan, show)
     return results
 
 
-def _simulate(work: "list[Trial]", workers: int | None, results: "Results") -> None:
-    from quorate.testkit.comparison.simulated import simulate
-
+def _simulate(work: list[Trial], workers: int | None, results: Results) -> None:
     with progress(sum(step.weight for step in work), silent=False) as show:
         simulate(work, results, show, workers)
 
 
-def _live(plan: "Plan | None", results: "Results") -> None:
+def _live(plan: Plan | None, results: Results) -> None:
     if plan is None:
         return
-    from quorate.testkit.comparison.live import measure
-
     results.facts["live"] = f"{plan.rounds} rounds of {plan.seconds:g} s per measurement, {plan.trials} failovers per engine"
     with progress(plan.takes_s(len(results.engines)), silent=False) as show:
         measure(results.engines, plan, results, show)
 
 
-def _skipped_measurements(effort: "Effort", plan: "Plan | None", results: "Results", *, live_only: bool) -> list[tuple[str, str]]:
+def _skipped_measurements(effort: Effort, plan: Plan | None, results: Results, *, live_only: bool) -> list[tuple[str, str]]:
     """Returns a (description, reason) pair for each measurement that the options exclude."""
-    from quorate.testkit.comparison.results import LAGS, TEXTBOOK, TEXTBOOK_LAG_MAX
-
     missing = []
     if live_only:
         missing.append(("all simulator measurements", "--live-only"))
@@ -254,7 +239,7 @@ def _skipped_measurements(effort: "Effort", plan: "Plan | None", results: "Resul
     return missing
 
 
-def _finish(results: "Results", left_out: list[tuple[str, str]], json: Path | None, html: Path | None) -> None:
+def _finish(results: Results, left_out: list[tuple[str, str]], json: Path | None, html: Path | None) -> None:
     failed = bool(results.missing)
     results.missing += left_out
     _write_results(results, json, html)
@@ -262,19 +247,13 @@ def _finish(results: "Results", left_out: list[tuple[str, str]], json: Path | No
         raise ExitWith(Exit.NO)
 
 
-def _write_results(results: "Results", json: Path | None, html: Path | None) -> None:
-    from quorate.testkit.comparison import table
-
+def _write_results(results: Results, json: Path | None, html: Path | None) -> None:
     width = min(max(shutil.get_terminal_size((WIDTH_MAX, 0)).columns, WIDTH_MIN), WIDTH_MAX)
     for text in table.text(results, width):
         output.line(text)
     if json is not None:
-        from quorate.testkit.comparison.serialization import results_to_json
-
         _write(json, jsons.dumps(results_to_json(results), indent=1) + "\n")
     if html is not None:
-        from quorate.testkit.comparison.page import render
-
         _write(html, render(results))
 
 

@@ -1,7 +1,11 @@
 """`quorate playground`: shows the protocols step by step in a browser or in the terminal."""
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
+lazy import asyncio
+lazy import errno
+lazy import threading
+lazy import webbrowser
 
 import typer
 
@@ -9,9 +13,13 @@ from quorate.cli import output
 from quorate.cli.exits import UsageError
 from quorate.cli.options import JsonOption
 from quorate.cli.testkit.simulation import NODES_MAX, reject_options
-
-if TYPE_CHECKING:
-    from quorate.testkit.playground.replay import Replay
+lazy from quorate.inputs.files import expand_path, read_text
+lazy from quorate.testkit.engine_simulator.scenario import ScenarioError
+lazy from quorate.testkit.playground import lessons, page, terminal
+lazy from quorate.testkit.playground.protocols import PROTOCOLS
+lazy from quorate.testkit.playground.replay import Replay, replay
+lazy from quorate.testkit.playground.script import can_run_on, for_variants, fresh
+lazy from quorate.testkit.playground.server import serving
 
 
 def add_to(app: typer.Typer) -> None:
@@ -55,8 +63,6 @@ def playground(
     - `quorate playground raft:VotesTwice --text`
     - `quorate playground tests/scenarios/raft_figure8.txt --export figure8.html`
     """
-    from quorate.testkit.playground import lessons, page, terminal
-
     serving = {"--port": port, "--no-browser": no_browser or None}
     if list_lessons:
         others = {"LESSON": scenario, "--engine": engines, "--nodes": nodes, "--text": text or None, "--export": export}
@@ -89,14 +95,7 @@ def playground(
         _serve(start, port or 0, opens_browser=not no_browser, json=json)
 
 
-def _load(scenario: str | None, engines: list[str], nodes: int | None) -> "Replay":
-    from quorate.inputs.files import expand_path, read_text
-    from quorate.testkit.engine_simulator.scenario import ScenarioError
-    from quorate.testkit.playground import lessons
-    from quorate.testkit.playground.protocols import PROTOCOLS
-    from quorate.testkit.playground.replay import replay
-    from quorate.testkit.playground.script import can_run_on, for_variants, fresh
-
+def _load(scenario: str | None, engines: list[str], nodes: int | None) -> Replay:
     try:
         if scenario is None:
             return replay(fresh(engines or ["raft"], nodes))
@@ -118,14 +117,7 @@ def _load(scenario: str | None, engines: list[str], nodes: int | None) -> "Repla
         raise UsageError(f"cannot read {scenario}: {error}") from None
 
 
-def _serve(start: "Replay", port: int, *, opens_browser: bool, json: bool) -> None:
-    import asyncio
-    import errno
-    import threading
-    import webbrowser
-
-    from quorate.testkit.playground.server import serving
-
+def _serve(start: Replay, port: int, *, opens_browser: bool, json: bool) -> None:
     async def serve() -> None:
         async with serving(start, port) as url:
             if json:

@@ -1,17 +1,18 @@
 """`quorate proxy`: runs the fault proxy between the nodes of a cluster."""
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
+lazy import uvloop
 
 from quorate.cli import output
 from quorate.cli.options import JsonOption
 from quorate.cluster.node.process.hangup import surviving_hangup
 from quorate.cluster.node.process.termination import exit_when_stdin_closes
-
-if TYPE_CHECKING:
-    from quorate.testkit.proxy.api.control import Control
+lazy from quorate.testkit.proxy.api.control import Control
+lazy from quorate.testkit.proxy.api.views import ports_view
+lazy from quorate.testkit.proxy.serving import load, serve
 
 
 def add_to(app: typer.Typer) -> None:
@@ -50,22 +51,16 @@ def proxy(
     """
     if until_stdin_closes:
         exit_when_stdin_closes()
-    import uvloop
-
-    from quorate.testkit.proxy.serving import load, serve
-
     uvloop.run(serve(load(config), _show_json if json else _show))
 
 
-def _show(control: "Control") -> None:
-    from quorate.testkit.proxy.api.views import ports_view
-
+def _show(control: Control) -> None:
     columns = [output.Column(title) for title in ("LINK", "DIAL", "LEADS TO", "FOR")]
     rows = [[str(port[name]) for name in ("link", "listen", "leads_to", "for")] for port in ports_view(control.network)]
     output.table(columns, rows)
     output.line(f"Control: http://{control.address} (PUT /faults, POST /heal, GET /links, GET /events)")
 
 
-def _show_json(control: "Control") -> None:
+def _show_json(control: Control) -> None:
     ports = {port.name: port.address for port in control.network.ports.values()}
     output.document({"control": control.address, "ports": ports})

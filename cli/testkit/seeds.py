@@ -26,7 +26,7 @@ class SeedJob:
         [row] = [row for row in rows_of(self.engine) if row.name == self.ablation]
         return SystemUnderTest(row.engine, row.node_class, row.disk_class, row.sessions)
 
-    def begin(self) -> "Callable[[int], SeedOutcome]":
+    def begin(self) -> Callable[[int], SeedOutcome]:
         return partial(run_seed, self, self.subject())
 
     def describe(self, seed: int) -> str:

@@ -9,6 +9,13 @@ import typer
 from quorate.cli import output
 from quorate.cli.exits import UsageError
 from quorate.cli.options import JsonOption
+lazy from quorate.cli.testkit import simulation_runs
+lazy from quorate.cli.testkit.ablation_table import run_table
+lazy from quorate.cli.testkit.seeds import SeedJob
+lazy from quorate.testkit.engine_simulator.ablations import rows_of
+lazy from quorate.testkit.engine_simulator.case import Case, parse_numbers
+lazy from quorate.testkit.engine_simulator.engines import UnknownEngine, check
+lazy from quorate.testkit.seed_runner.command import fresh_seed
 
 SEEDS = 100
 STEPS = 10_000
@@ -143,11 +150,6 @@ def sim(
     - `quorate sim --ablations`
     - `quorate sim --ablation VotesTwice --seeds 20 --shrink`
     """
-    from quorate.cli.testkit import simulation_runs
-    from quorate.cli.testkit.seeds import SeedJob
-    from quorate.testkit.engine_simulator.case import Case
-    from quorate.testkit.seed_runner.command import fresh_seed
-
     job = SeedJob(
         checked_engine(engine),
         Case(seed or 0, steps, nodes, clients, None if only is None else numbers(only)),
@@ -160,8 +162,6 @@ def sim(
         reject_options(
             {**many, **single, **world}, "cannot be combined with --ablations; use --seeds to set how many seeds to try for each ablation"
         )
-        from quorate.cli.testkit.ablation_table import run_table
-
         run_table(engine, seeds, json=json)
     elif seed is not None:
         reject_options({"--seeds": seeds, **many}, "applies to many seeds and cannot be combined with --seed")
@@ -184,8 +184,6 @@ def reject_options(given: Mapping[str, object], reason: str) -> None:
 
 
 def checked_engine(engine: str) -> str:
-    from quorate.testkit.engine_simulator.engines import UnknownEngine, check
-
     try:
         return check(engine)
     except UnknownEngine as error:
@@ -196,8 +194,6 @@ def checked_ablation(engine: str, name: str | None) -> str | None:
     """Returns `name` after checking that it identifies one of the engine's removable safeguards."""
     if name is None:
         return None
-    from quorate.testkit.engine_simulator.ablations import rows_of
-
     names = [row.name for row in rows_of(engine)]
     if name not in names:
         raise UsageError(f"{engine} has no ablation {name!r}; available ablations: {', '.join(sorted(names)) or 'none yet'}")
@@ -205,8 +201,6 @@ def checked_ablation(engine: str, name: str | None) -> str | None:
 
 
 def numbers(text: str) -> frozenset[int]:
-    from quorate.testkit.engine_simulator.case import parse_numbers
-
     try:
         return parse_numbers(text)
     except ValueError as error:

@@ -1,16 +1,13 @@
 """Prints a checker's verdict on the terminal, with a short proof, statistics, and a note about any omitted details."""
 
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING
 
 from quorate.cli import output
 from quorate.cli.output import Column
 from quorate.testkit.reports import formatting
 from quorate.text import counted, visible
-
-if TYPE_CHECKING:
-    from quorate.testkit.checkers.histories.history import History
-    from quorate.testkit.checkers.verdict import Finding, Verdict
+lazy from quorate.testkit.checkers.histories.history import History
+lazy from quorate.testkit.checkers.verdict import Finding, Verdict
 
 FINDINGS_MAX = 5
 """The maximum number of findings to print. --json and --html include all findings that the checker returned."""
@@ -21,7 +18,7 @@ COLUMNS_MAX = 72
 STYLES = {"valid": "bold green", "invalid": "bold red", "unknown": "bold yellow"}
 
 
-def show(history: "History", verdict: "Verdict") -> None:
+def show(history: History, verdict: Verdict) -> None:
     """Prints the verdict and its findings to standard output."""
     output.headline(verdict.answer.value.upper(), STYLES[verdict.answer.value], visible(f"{history.source or 'history'} ({verdict.model})"))
     output.line(visible(verdict.reason))
@@ -36,7 +33,7 @@ def show(history: "History", verdict: "Verdict") -> None:
         output.line(f"The file is truncated: {formatting.fact(history.facts['cut_off'])}")
 
 
-def _finding(finding: "Finding", named: Mapping[int, str]) -> None:
+def _finding(finding: Finding, named: Mapping[int, str]) -> None:
     output.line(visible(finding.name) + (f", key {formatting.key(finding.key)}" if finding.key is not None else ""))
     for line in finding.why.splitlines():
         output.line(f"  {visible(line)}")
@@ -54,7 +51,7 @@ def _finding(finding: "Finding", named: Mapping[int, str]) -> None:
         output.line(left_out)
 
 
-def _order(finding: "Finding") -> None:
+def _order(finding: Finding) -> None:
     """Prints the last steps of the longest valid ordering of the operations, followed by the operations that cannot come next."""
     first = max(len(finding.order) - OPERATIONS_MAX, 0)
     _hidden(first, "earlier step")
@@ -65,7 +62,7 @@ def _order(finding: "Finding") -> None:
     _hidden(len(finding.stuck) - OPERATIONS_MAX, "more stuck operation")
 
 
-def _table(finding: "Finding", rows: Sequence[tuple[str, int, str]], first: str) -> None:
+def _table(finding: Finding, rows: Sequence[tuple[str, int, str]], first: str) -> None:
     """Prints rows of (first column, index of the operation, state after the operation). Empty columns are omitted."""
     with_names, with_states = any(name for name, _, _ in rows), any(state for _, _, state in rows)
     columns = [*([Column(first)] if with_names else []), Column("OPERATION"), Column("PROCESS", number=True), Column("LINE", number=True)]

@@ -13,7 +13,7 @@ import sys
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 from typer.core import TyperCommand
@@ -23,10 +23,12 @@ from quorate.cli.exits import Exit, ExitWith, Misused
 from quorate.cli.options import JsonOption
 from quorate.errors import BadRequest, QuorateError
 from quorate.units import parse_size
-
-if TYPE_CHECKING:
-    from quorate.testkit.checkers.verdict import Budget
-    from quorate.testkit.reports.page import CheckedHistory
+lazy from quorate.cli.testkit import verdict_output
+lazy from quorate.testkit.checkers.checks import CHECKS, check, find_checker
+lazy from quorate.testkit.checkers.histories.files import read, read_stream
+lazy from quorate.testkit.checkers.verdict import Budget
+lazy from quorate.testkit.reports.page import CheckedHistory, render
+lazy from quorate.testkit.reports.serialization import report_to_json
 
 STDIN = "-"
 TIME_LIMIT_S = 60.0
@@ -107,8 +109,6 @@ def verify(
     - `quorate verify store/history.edn --model cas --html report.html`
     - `quorate verify runs/*.jsonl --json | jq -r '.verdict + " " + .file'`
     """
-    from quorate.testkit.checkers.verdict import Budget
-
     _check_names(model, level)
     options = _options(level, time_limit, memory_limit)
     budget = Budget(time_limit, max(_bytes_of(memory_limit) // STATE_BYTES, 1))
@@ -137,8 +137,6 @@ def _check_names(model: str | None, level: str | None) -> None:
     """Validates the model and level names before any file is read. For an unknown name, raises a `Misused` error that lists the valid
     names.
     """
-    from quorate.testkit.checkers.checks import CHECKS, find_checker
-
     if model is not None:
         try:
             find_checker(model, level)
@@ -167,12 +165,8 @@ def _name(file: str) -> str:
     return "standard input" if file == STDIN else file
 
 
-def _check_file(file: str, model: str | None, level: str | None, budget: "Budget", options: list[str]) -> "CheckedHistory":
+def _check_file(file: str, model: str | None, level: str | None, budget: Budget, options: list[str]) -> CheckedHistory:
     """Checks one file and returns the verdict. Raises BadHistory, BadRequest or OSError."""
-    from quorate.testkit.checkers.checks import CHECKS, check
-    from quorate.testkit.checkers.histories.files import read, read_stream
-    from quorate.testkit.reports.page import CheckedHistory
-
     history = read_stream(sys.stdin.buffer, _name(file)) if file == STDIN else read(file)
     chosen = model or history.facts.get("model")
     if not isinstance(chosen, str):
@@ -188,14 +182,10 @@ def _message(file: str, error: QuorateError | OSError) -> str:
     return f"cannot read {_name(file)}: {error.strerror or error}"
 
 
-def _show(checked: "CheckedHistory", *, json: bool) -> None:
+def _show(checked: CheckedHistory, *, json: bool) -> None:
     if json:
-        from quorate.testkit.reports.serialization import report_to_json
-
         output.document(report_to_json(checked.history, checked.verdict))
     else:
-        from quorate.cli.testkit import verdict_output
-
         verdict_output.show(checked.history, checked.verdict)
 
 
@@ -213,9 +203,7 @@ def _print(act: Callable[[], None]) -> None:
         output.discard_output()
 
 
-def _write(path: Path, judged: "list[CheckedHistory]") -> None:
-    from quorate.testkit.reports.page import render
-
+def _write(path: Path, judged: list[CheckedHistory]) -> None:
     if not judged:
         output.error_line(f"{path} was not written, because no history was checked")
         return

@@ -4,28 +4,23 @@ Invariant: the program can still open its data directory afterwards.
 """
 
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING
+lazy import asyncio
 
 from quorate.cli.exits import UsageError
 from quorate.cli.invocation import Invocation
 from quorate.inputs.files import exists
 from quorate.platforms import is_own_file
+lazy from quorate.cluster.client import Client
+lazy from quorate.cluster.embedded import embedded
+lazy from quorate.cluster.storage.directory import EMBEDDED, DataDirectory
+lazy from quorate.cluster.storage.errors import DirectoryInUse
+lazy from quorate.cluster.storage.files import RealFiles
 
-if TYPE_CHECKING:
-    from quorate.cluster.client import Client
 
-
-def with_coordinator[T](invocation: Invocation, work: "Callable[[Client], Awaitable[T]]") -> T:
+def with_coordinator[T](invocation: Invocation, work: Callable[[Client], Awaitable[T]]) -> T:
     """Like `Invocation.with_client`, but --data can also be the directory of an embedded node."""
     if not invocation.data or not exists(identity_file := invocation.directory() / "identity.json"):
         return invocation.with_client(work)
-    import asyncio
-
-    from quorate.cluster.embedded import embedded
-    from quorate.cluster.storage.directory import EMBEDDED, DataDirectory
-    from quorate.cluster.storage.errors import DirectoryInUse
-    from quorate.cluster.storage.files import RealFiles
-
     path = identity_file.parent
     directory, identity, _ = DataDirectory.salvage(str(path), RealFiles())
     if identity != EMBEDDED:

@@ -6,7 +6,10 @@ variable or a file.
 
 from contextlib import suppress
 from enum import StrEnum
-from typing import TYPE_CHECKING, Annotated
+from importlib import import_module
+from typing import Annotated
+lazy import asyncio
+lazy import logging
 
 import typer
 
@@ -18,11 +21,15 @@ from quorate.cli.output import Column
 from quorate.cli.url_sources import SOURCES, read_source, read_url
 from quorate.cluster.node.process.hangup import surviving_hangup
 from quorate.text import counted
-
-if TYPE_CHECKING:
-    from quorate.cluster.client import Client
-    from quorate.transactions.application.doctor import Finding
-    from quorate.transactions.application.outbox.administration import OutboxStatus
+lazy from quorate.cli.transactions.listing import printable, show_outboxes
+lazy from quorate.cluster.client import Client
+lazy from quorate.errors import BadRequest
+lazy from quorate.transactions.application.api.coordinator import Coordinator
+lazy from quorate.transactions.application.at.explanation import explain_statement
+lazy from quorate.transactions.application.doctor import Finding, examine
+lazy from quorate.transactions.application.outbox.administration import OutboxAdministration, OutboxStatus
+lazy from quorate.transactions.application.sql.connections import Connections
+lazy from quorate.transactions.model.administration import Administration
 
 LETTERS_MAX = 500
 """The maximum number of dead letter IDs that one command accepts."""
@@ -76,15 +83,11 @@ def doctor(
     - `quorate transactions doctor --database shop=env:SHOP --mode at`
     - `quorate transactions doctor --database bank=file:/run/secrets/bank --finish-orphans`
     """
-    from quorate.cli.transactions.listing import printable
-    from quorate.transactions.application.doctor import examine
-    from quorate.transactions.model.administration import Administration
-
     addresses = _addresses(invocation, databases)
     if finish_orphans and mode is not _Mode.XA:
         raise UsageError(f"--finish-orphans finishes prepared branches, which --mode {mode} does not have; omit one of these options")
 
-    async def examine_all(client: "Client") -> "list[Finding]":
+    async def examine_all(client: Client) -> list[Finding]:
         log = Administration(client)
         await log.open()
         findings = []
@@ -115,14 +118,11 @@ def work(invocation: Invocation, databases: DatabasesOption) -> None:
     - `quorate transactions work --database bank=env:BANK`
     - `quorate transactions work --database bank=file:/run/secrets/bank --database shop=env:SHOP`
     """
-    import asyncio
-
-    import quorate.transactions.application.sql  # noqa: F401  # A missing extra is reported without waiting for a cluster.
-    from quorate.transactions.application.api.coordinator import Coordinator
+    import_module("quorate.transactions.application.sql")  # A missing extra is reported without waiting for a cluster.
 
     addresses = _addresses(invocation, databases)
 
-    async def finish_branches(client: "Client") -> None:
+    async def finish_branches(client: Client) -> None:
         coordinator = Coordinator(client)
         for name, address in addresses.items():
             coordinator.finish_branches_in(name, address)
@@ -159,13 +159,6 @@ def explain(
     - `quorate transactions explain "UPDATE item SET n = n - 1 WHERE id = :id" --database sqlite:///shop.db`
     - `quorate transactions explain "DELETE FROM item" --database env:SHOP`
     """
-    import asyncio
-    import logging
-
-    from quorate.cli.transactions.listing import printable
-    from quorate.errors import BadRequest
-    from quorate.transactions.application.at.explanation import explain_statement
-
     address = read_url(invocation.environment, database, option="--database", what="the database")
     logging.getLogger("sqlglot").setLevel(logging.ERROR)  # The warnings of sqlglot echo the statement, including any control characters.
     try:
@@ -214,12 +207,6 @@ def outbox(
     - `quorate transactions outbox --database shop=env:SHOP`
     - `quorate transactions outbox --database shop=env:SHOP --retry 01a2a18a666d4f24d1403599410e95d3`
     """
-    import asyncio
-
-    from quorate.cli.transactions.listing import show_outboxes
-    from quorate.transactions.application.outbox.administration import OutboxAdministration
-    from quorate.transactions.application.sql.connections import Connections
-
     addresses = _addresses(invocation, databases)
     if retry and drop:
         raise UsageError("--retry and --drop cannot be used together")
@@ -229,7 +216,7 @@ def outbox(
 
     matched: set[str] = set()
 
-    async def work_on(name: str, address: str) -> "tuple[int, OutboxStatus]":
+    async def work_on(name: str, address: str) -> tuple[int, OutboxStatus]:
         connections = Connections(name, address)
         try:
             administration = OutboxAdministration(connections)
@@ -243,7 +230,7 @@ def outbox(
         finally:
             await connections.close()
 
-    async def work_on_all() -> "list[tuple[int, OutboxStatus]]":
+    async def work_on_all() -> list[tuple[int, OutboxStatus]]:
         return [await work_on(name, address) for name, address in addresses.items()]
 
     found = asyncio.run(work_on_all())

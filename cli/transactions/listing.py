@@ -5,7 +5,7 @@ Names, reasons and errors come from other programs, so their control characters 
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import datetime
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from quorate.cli import output
 from quorate.cli.output import Column
@@ -20,9 +20,7 @@ from quorate.transactions.model.status_report import (
     participant,
 )
 from quorate.units import format_duration
-
-if TYPE_CHECKING:
-    from quorate.transactions.application.outbox.administration import OutboxStatus
+lazy from quorate.transactions.application.outbox.administration import OutboxStatus
 
 
 def printable(text: str) -> str:
@@ -149,7 +147,7 @@ def local_time(ms: int) -> str:
     return datetime.fromtimestamp(ms / 1000).astimezone().strftime("%Y-%m-%d %H:%M:%S")
 
 
-def show_outboxes(statuses: "Sequence[OutboxStatus]") -> None:
+def show_outboxes(statuses: Sequence[OutboxStatus]) -> None:
     """Prints the backlog of each outbox, followed by the dead letters."""
     counts = [Column("WAITING", number=True), Column("OLDEST", number=True)]
     rows = []

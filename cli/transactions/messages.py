@@ -1,7 +1,8 @@
 """`quorate transactions messages`: shows and manages topics, consumer groups, dead letters, and messages whose transaction is undecided."""
 
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
+lazy from secrets import token_hex
 
 import typer
 
@@ -14,10 +15,10 @@ from quorate.clock import unix_ms
 from quorate.errors import Refused
 from quorate.text import counted
 from quorate.units import format_duration, parse_duration
-
-if TYPE_CHECKING:
-    from quorate.transactions.application.topics.administration import TopicsAdministration, TopicsStatus
-    from quorate.transactions.model.topics.records import FailedMessage
+lazy from quorate.cli.transactions.listing import printable
+lazy from quorate.transactions.application.topics.administration import TopicsAdministration, TopicsStatus
+lazy from quorate.transactions.application.topics.topics import UndecodableBody, decode_body
+lazy from quorate.transactions.model.topics.records import FailedMessage
 
 PERIOD_YEARS_MAX = 3_000
 """The longest duration that --for and --since accept. It is large enough for `999999d`, which users write to mean "forever"."""
@@ -219,11 +220,7 @@ def forget(
     invocation.report({"topic": topic, "group": group or None}, "removed")
 
 
-def _with_topics[T](invocation: Invocation, work: "Callable[[TopicsAdministration], Awaitable[T]]") -> T:
-    from secrets import token_hex
-
-    from quorate.transactions.application.topics.administration import TopicsAdministration
-
+def _with_topics[T](invocation: Invocation, work: Callable[[TopicsAdministration], Awaitable[T]]) -> T:
     return with_coordinator(invocation, lambda client: work(TopicsAdministration(client, "", token_hex)))
 
 
@@ -244,9 +241,7 @@ def _print_count(count: int, done: str, numbers: list[int], *, json: bool) -> No
         raise ExitWith(Exit.NO)
 
 
-def _show(found: "TopicsStatus", now_ms: int) -> None:
-    from quorate.cli.transactions.listing import printable
-
+def _show(found: TopicsStatus, now_ms: int) -> None:
     if not found.topics and not found.held_count:
         output.line("there are no topics")
         return
@@ -279,7 +274,7 @@ def _show(found: "TopicsStatus", now_ms: int) -> None:
         output.table(columns, held)
 
 
-def _as_json(found: "TopicsStatus") -> dict[str, output.Json]:
+def _as_json(found: TopicsStatus) -> dict[str, output.Json]:
     return {
         "bytes": found.size,
         "topics": [topic._asdict() | {"groups": [group._asdict() for group in topic.groups]} for topic in found.topics],
@@ -288,25 +283,21 @@ def _as_json(found: "TopicsStatus") -> dict[str, output.Json]:
     }
 
 
-def _body_repr(letter: "FailedMessage") -> str:
+def _body_repr(letter: FailedMessage) -> str:
     """Returns the `repr` of the decoded message body. If the body cannot be decoded, returns the `repr` of the stored bytes."""
-    from quorate.transactions.application.topics.topics import UndecodableBody, decode_body
-
     try:
         return repr(decode_body(letter.message.body))
     except UndecodableBody, RecursionError:
         return repr(letter.message.body)
 
 
-def _letter_row(letter: "FailedMessage") -> list[str]:
-    from quorate.cli.transactions.listing import printable
-
+def _letter_row(letter: FailedMessage) -> list[str]:
     body = printable(_body_repr(letter))
     shown = body if len(body) <= SHOWN_LENGTH else f"{body[:SHOWN_LENGTH]}..."
     return [str(letter.message.sequence), printable(letter.message.id), printable(letter.error), shown]
 
 
-def _letter_json(letter: "FailedMessage") -> dict[str, output.Json]:
+def _letter_json(letter: FailedMessage) -> dict[str, output.Json]:
     message = letter.message
     return {
         "number": message.sequence,

@@ -4,7 +4,8 @@ import json
 import sys
 from collections.abc import Awaitable, Callable
 from enum import StrEnum
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
+lazy import asyncio
 
 import typer
 
@@ -15,11 +16,15 @@ from quorate.cli.options import common_options
 from quorate.cli.transactions.connection import with_coordinator
 from quorate.errors import QuorateError
 from quorate.text import counted
-
-if TYPE_CHECKING:
-    from quorate.transactions.model.sagas.log import SagaLog
-    from quorate.transactions.model.sagas.records import Run
-
+lazy from quorate.cli.transactions.saga_listing import show_run, show_runs
+lazy from quorate.transactions.application.sagas.values import send_signal, signal_command
+lazy from quorate.transactions.model.log import CoordinatorLog
+lazy from quorate.transactions.model.records import is_gid
+lazy from quorate.transactions.model.sagas.commands import ForgetRuns, Intervention
+lazy from quorate.transactions.model.sagas.log import SagaLog
+lazy from quorate.transactions.model.sagas.records import Run, RunState
+lazy from quorate.transactions.model.sagas.report import UNFINISHED, URGENT, as_json, reason_of, select_runs
+lazy from quorate.transactions.model.sagas.status import SagaSummary
 
 RETRIES_AT_ONCE = 100
 """The number of concurrent retries. They share log entries, and leave room for the commands of applications."""
@@ -53,13 +58,9 @@ def sagas(
     state: Annotated[_State | None, typer.Option("--state", metavar="STATE", help=f"List only one of: {', '.join(_State)}.")] = None,
     limit: Annotated[int, typer.Option("--limit", metavar="N", min=0, max=1_000_000, help="The maximum number of runs to list.")] = 100,
 ) -> None:
-    from quorate.cli.transactions.saga_listing import show_runs
-    from quorate.transactions.model.sagas.report import UNFINISHED, URGENT, as_json, select_runs
-    from quorate.transactions.model.sagas.status import SagaSummary
-
     prefix, selections = _key_prefix(saga), (state.value,) if state else (*URGENT, UNFINISHED)
 
-    async def ask(log: "SagaLog") -> "tuple[list[SagaSummary], list[Run]]":
+    async def ask(log: SagaLog) -> tuple[list[SagaSummary], list[Run]]:
         return await log.summaries(), await select_runs(log, *selections, key_prefix=prefix, version=version or 0, limit=limit + 1)
 
     summaries, runs = _with_log(invocation, ask)
@@ -86,9 +87,6 @@ def show(invocation: Invocation, run: RunArgument) -> None:
 
     - `quorate sagas show shop/checkout/order-7`
     """
-    from quorate.cli.transactions.saga_listing import show_run
-    from quorate.transactions.model.sagas.report import as_json
-
     found = _with_log(invocation, lambda log: log.get(run), run)
     if invocation.json:
         output.document(as_json(found, with_journal=True))
@@ -114,8 +112,6 @@ def signal(
     - `quorate sagas signal shop/checkout/order-7 approved`
     - `quorate sagas signal shop/checkout/order-7 paid '{"receipt": "r-1"}'`
     """
-    from quorate.transactions.application.sagas.values import send_signal, signal_command
-
     try:
         parsed = json.loads(value)
     except ValueError, RecursionError:
@@ -140,8 +136,6 @@ def cancel(
 
     - `quorate sagas cancel shop/checkout/order-7 --reason "the customer called"`
     """
-    from quorate.transactions.model.sagas.commands import Intervention
-
     _with_log(invocation, lambda log: log.intervene(run, Intervention.CANCEL, reason), run)
     invocation.report({"run": run, "cancelled": True}, f"run {run} is cancelled")
 
@@ -165,15 +159,13 @@ def retry(
     - `quorate sagas retry shop/checkout/order-7`
     - `quorate sagas retry --all --saga shop/checkout --version 2`
     """
-    from quorate.transactions.model.sagas.report import URGENT, select_runs
-
     if every == (run is not None) or (not every and (saga, version, state) != (None, None, None)):
         raise UsageError("pass either a run, or --all with any of --saga, --version and --state")
     if state and state.value not in URGENT:
         raise UsageError(f"--state must be `stuck` or `failing`, got {state.value!r}")
     prefix, selections = _key_prefix(saga), (state.value,) if state else URGENT
 
-    async def work(log: "SagaLog") -> int:
+    async def work(log: SagaLog) -> int:
         if run is not None:
             return await _retry(log, [await log.get(run)])
         return await _retry(log, await select_runs(log, *selections, key_prefix=prefix, version=version or 0, limit=sys.maxsize))
@@ -184,13 +176,7 @@ def retry(
         raise ExitWith(Exit.NO)
 
 
-async def _retry(log: "SagaLog", runs: "list[Run]") -> int:
-    import asyncio
-
-    from quorate.transactions.model.sagas.commands import Intervention
-    from quorate.transactions.model.sagas.records import RunState
-    from quorate.transactions.model.sagas.report import reason_of
-
+async def _retry(log: SagaLog, runs: list[Run]) -> int:
     gids = [run.gid for run in runs if run.state == RunState.STUCK or (run.state < RunState.STUCK and reason_of(run))]
     for start in range(0, len(gids), RETRIES_AT_ONCE):
         retries = (log.intervene(gid, Intervention.RETRY) for gid in gids[start : start + RETRIES_AT_ONCE])
@@ -220,8 +206,6 @@ def resolve(
     - `quorate sagas resolve shop/checkout/order-7 --reason "shipped by hand"`
     - `quorate sagas resolve shop/receipt/order-7 --force --reason "the address does not exist"`
     """
-    from quorate.transactions.model.sagas.commands import Intervention
-
     _with_log(invocation, lambda log: log.intervene(run, Intervention.FORCE if force else Intervention.RESOLVE, reason), run)
     invocation.report({"run": run, "resolved": True}, f"run {run} is resolved, and its outcome is mixed")
 
@@ -246,18 +230,12 @@ def forget(
 
     - `quorate sagas forget --older-than 1h --saga shop/checkout`
     """
-    from quorate.transactions.model.sagas.commands import ForgetRuns
-
     command = ForgetRuns(_key_prefix(saga), round(older_than * 1000))
     count = _with_log(invocation, lambda log: log.write(command)).run_count
     invocation.report({"runs": count}, f"deleted {counted(count, 'ended run')}")
 
 
-def _with_log[T](invocation: Invocation, work: "Callable[[SagaLog], Awaitable[T]]", run: str | None = None) -> T:
-    from quorate.transactions.model.log import CoordinatorLog
-    from quorate.transactions.model.records import is_gid
-    from quorate.transactions.model.sagas.log import SagaLog
-
+def _with_log[T](invocation: Invocation, work: Callable[[SagaLog], Awaitable[T]], run: str | None = None) -> T:
     if run is not None and not (is_gid(run) or (run.count("/") >= 2 and run.isprintable())):
         raise UsageError(f"RUN must be `service/name/id` or a transaction id, got {run!r:.200}; `quorate sagas` lists the runs")
     try:

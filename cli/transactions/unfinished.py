@@ -1,7 +1,7 @@
 """`quorate transactions`: lists unfinished transactions, and lets an operator retry, roll back or resolve them."""
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -13,13 +13,15 @@ from quorate.cli.transactions.connection import with_coordinator
 from quorate.cli.transactions.databases import doctor, explain, outbox, work
 from quorate.cli.transactions.messages import messages_app
 from quorate.cli.transactions.run.command import run
-
-if TYPE_CHECKING:
-    from quorate.transactions.model.administration import Administration
-    from quorate.transactions.model.errors import Outcome
-    from quorate.transactions.model.sagas.records import Run
-    from quorate.transactions.model.status_report import PendingBranch, StatusReport
-
+lazy from quorate.cli.transactions.listing import locks_of, printable, show_advice, show_all, show_locks, show_one
+lazy from quorate.errors import Refused
+lazy from quorate.transactions.model.administration import UNDO_WAIT_S, Administration
+lazy from quorate.transactions.model.encoding import ResultTag
+lazy from quorate.transactions.model.errors import Outcome
+lazy from quorate.transactions.model.records import GID_LENGTH, RESOLUTIONS, State, is_gid
+lazy from quorate.transactions.model.sagas.records import Run, RunState
+lazy from quorate.transactions.model.sagas.report import as_json, condition
+lazy from quorate.transactions.model.status_report import PendingBranch, StatusReport
 
 LIMIT = 100
 LIMIT_MAX = 1_000
@@ -50,8 +52,6 @@ def transactions(
         int, typer.Option("--limit", metavar="N", min=1, max=LIMIT_MAX, help="The maximum number of transactions to list.")
     ] = LIMIT,
 ) -> None:
-    from quorate.cli.transactions.listing import show_advice, show_all
-
     found = _with_log(invocation, lambda log: log.status(limit=limit, timeout=invocation.timeout))
     if invocation.json:
         output.document(found.as_json())
@@ -76,14 +76,9 @@ def show(invocation: Invocation, gid: GidArgument) -> None:
 
     - `quorate transactions show 019b4c2a7f003fa9c81d5e6b7a0912cd`
     """
-    from quorate.cli.transactions.listing import printable, show_advice, show_one
-    from quorate.transactions.model.errors import Outcome
-    from quorate.transactions.model.sagas.records import RunState
-    from quorate.transactions.model.sagas.report import as_json
-
     _check(gid)
 
-    async def ask(log: "Administration") -> "tuple[Run | None, StatusReport, Outcome]":
+    async def ask(log: Administration) -> tuple[Run | None, StatusReport, Outcome]:
         saga_run = await log.run_of(gid, timeout=invocation.timeout)
         report = await log.status(gid=gid, limit=1, timeout=invocation.timeout)
         return saga_run, report, await log.current_outcome(gid, timeout=invocation.timeout)
@@ -159,9 +154,8 @@ def locks(invocation: Invocation) -> None:
 
     - `quorate transactions locks`
     """
-    from quorate.cli.transactions.listing import locks_of, show_locks
 
-    async def ask(log: "Administration") -> "tuple[StatusReport, dict[tuple[str, str], str]]":
+    async def ask(log: Administration) -> tuple[StatusReport, dict[tuple[str, str], str]]:
         return await log.status(limit=LIMIT_MAX, timeout=invocation.timeout), await log.locks(timeout=invocation.timeout)
 
     found, rows = _with_log(invocation, ask)
@@ -198,7 +192,7 @@ def retry(
     if gid is not None:
         _check(gid)
 
-    async def ask(log: "Administration") -> "tuple[int, StatusReport]":
+    async def ask(log: Administration) -> tuple[int, StatusReport]:
         count = await log.retry(gid=gid or "", database=database or "", timeout=invocation.timeout)
         return count, await log.status(gid=gid or "", limit=LIMIT_MAX, timeout=invocation.timeout)
 
@@ -283,15 +277,9 @@ def rollback(
 
     - `quorate transactions rollback 019b4c2a7f003fa9c81d5e6b7a0912cd --reason "the import was stopped"`
     """
-    from quorate.cli.transactions.listing import printable
-    from quorate.errors import Refused
-    from quorate.transactions.model.administration import UNDO_WAIT_S
-    from quorate.transactions.model.encoding import ResultTag
-    from quorate.transactions.model.errors import Outcome
-
     _check(gid)
 
-    async def roll_back(log: "Administration") -> tuple[bool, Outcome, str]:
+    async def roll_back(log: Administration) -> tuple[bool, Outcome, str]:
         known = await log.known(gid, timeout=invocation.timeout)
         if known.tag in (ResultTag.UNKNOWN, ResultTag.FORGOTTEN):
             return False, known.outcome, known.reason
@@ -315,17 +303,15 @@ def rollback(
     _require_followed(invocation, gid, outcome)
 
 
-def _require_followed(invocation: Invocation, gid: str, outcome: "Outcome") -> None:
+def _require_followed(invocation: Invocation, gid: str, outcome: Outcome) -> None:
     """Fails the command unless every branch has followed the decision, or does so shortly."""
-    from quorate.transactions.model.errors import Outcome
-
     if outcome is Outcome.MIXED:
         raise ExitWith(Exit.UNCERTAIN)
     awaited = _with_log(invocation, lambda log: log.wait_for_branches(gid, timeout=invocation.timeout))
     _require_finished(invocation, awaited, "has not followed the decision yet", has_acted=True)
 
 
-def _require_finished(invocation: Invocation, awaited: "Sequence[PendingBranch]", problem: str, *, has_acted: bool) -> None:
+def _require_finished(invocation: Invocation, awaited: Sequence[PendingBranch], problem: str, *, has_acted: bool) -> None:
     omissions = dict.fromkeys(f"{each.participant} {problem} ({each.reason})" for each in awaited)
     hint = "`quorate transactions` shows the progress"
     if any(each.worker_count == 0 and not each.is_heuristic for each in awaited):
@@ -357,15 +343,12 @@ def resolve(
 
     - `quorate transactions resolve 019b4c2a7f003fa9c81d5e6b7a0912cd bank rolled-back --reason "restored from yesterday's backup"`
     """
-    from quorate.cli.transactions.listing import printable
-    from quorate.transactions.model.records import RESOLUTIONS, State
-
     if (state := {"committed": State.COMMITTED, "rolled-back": State.ROLLED_BACK}.get(outcome)) is None:
         raise UsageError(f"the outcome must be `committed` or `rolled-back`, got {outcome!r}")
     _check(gid)
     note = RESOLUTIONS[state] + reason
 
-    async def record(log: "Administration") -> tuple[str, bool]:
+    async def record(log: Administration) -> tuple[str, bool]:
         """Returns the decision, and whether the log can record a mixed outcome."""
         await log.alive()
         decision = (await log.known(gid, timeout=invocation.timeout)).outcome.value
@@ -389,21 +372,15 @@ transactions_app.command("outbox")(outbox)
 transactions_app.add_typer(messages_app, name="messages")
 
 
-def _with_log[T](invocation: Invocation, work: "Callable[[Administration], Awaitable[T]]") -> T:
-    from quorate.transactions.model.administration import Administration
-
+def _with_log[T](invocation: Invocation, work: Callable[[Administration], Awaitable[T]]) -> T:
     return with_coordinator(invocation, lambda client: work(Administration(client)))
 
 
-def _run_advice(saga_run: "Run") -> str:
-    from quorate.transactions.model.sagas.report import condition
-
+def _run_advice(saga_run: Run) -> str:
     return f"this is a run of a durable saga in the state `{condition(saga_run)}`; see `quorate sagas show {saga_run.gid}`"
 
 
 def _check(gid: str) -> None:
-    from quorate.transactions.model.records import GID_LENGTH, is_gid
-
     if not is_gid(gid):
         raise UsageError(f"GID must be {GID_LENGTH} hexadecimal digits, got {gid!r}; `quorate transactions` lists the transaction ids")
 

@@ -10,7 +10,7 @@ from contextlib import AsyncExitStack, closing, nullcontext, suppress
 from functools import partial, reduce
 from importlib import import_module
 from itertools import count
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -21,10 +21,10 @@ from quorate.cli.invocation import Invocation
 from quorate.cli.options import common_options
 from quorate.clock import sleep_blocking
 from quorate.errors import QuorateError
-
-if TYPE_CHECKING:
-    from quorate.sync.transactions.coordinator import Coordinator as SyncCoordinator
-    from quorate.transactions.application.api.coordinator import Coordinator
+lazy from quorate.cluster.client.requests import RETRYABLE
+lazy from quorate.sync.transactions.coordinator import Coordinator as SyncCoordinator
+lazy from quorate.tasks import wait_until_set
+lazy from quorate.transactions.application.api.coordinator import Coordinator
 
 BACKOFF_S = Backoff(0.5, 5.0)
 """The delays between attempts to reach the cluster."""
@@ -84,9 +84,6 @@ class _Worker:
         self._interrupt()
 
     def run(self, target: str) -> None:
-        from quorate.sync.transactions.coordinator import Coordinator as SyncCoordinator
-        from quorate.transactions.application.api.coordinator import Coordinator
-
         found = _load(target)
         self._interrupt = lambda: None
         if type(found).__module__.startswith("quorate.django"):
@@ -98,7 +95,7 @@ class _Worker:
         else:
             raise UsageError(f"{target} must be an instance of Coordinator, got {found!r:.100}")
 
-    def _serve_blocking(self, coordinator: "SyncCoordinator") -> None:
+    def _serve_blocking(self, coordinator: SyncCoordinator) -> None:
         with closing(coordinator):
             for retry_index in count():
                 if self.is_stopping:
@@ -119,9 +116,7 @@ class _Worker:
             sleep_blocking(min(delay_s, SLEEP_S))
             delay_s -= SLEEP_S
 
-    async def _serve(self, coordinator: "Coordinator") -> None:
-        from quorate.tasks import wait_until_set
-
+    async def _serve(self, coordinator: Coordinator) -> None:
         stopping = asyncio.Event()
         self._interrupt = partial(asyncio.get_running_loop().call_soon_threadsafe, stopping.set)
         async with AsyncExitStack() as running:
@@ -141,7 +136,7 @@ class _Worker:
             while not self.is_stopping:
                 await wait_until_set(stopping, SLEEP_S)
 
-    def _report_start(self, coordinator: "Coordinator") -> None:
+    def _report_start(self, coordinator: Coordinator) -> None:
         participants = coordinator._participants
         outboxes = coordinator._sagas.companions if _sagas(coordinator) else participants.relays
         work = {"outboxes": sorted(outboxes), "actions": sorted(participants.actions), "sagas": _sagas(coordinator)}
@@ -151,14 +146,12 @@ class _Worker:
         self._invocation.report({"event": "started", **work}, f"The worker has started. {text}")
 
 
-def _sagas(coordinator: "Coordinator") -> list[str]:
+def _sagas(coordinator: Coordinator) -> list[str]:
     return sorted(coordinator._sagas.functions)
 
 
 def _retry_delay_s(error: QuorateError, retry_index: int) -> float:
     """Reports a failed start, and returns the delay before the next attempt. Raises the error unless waiting can help."""
-    from quorate.cluster.client.requests import RETRYABLE
-
     if not isinstance(error, RETRYABLE):
         raise error
     output.error_line(f"warning: could not start the coordinator; it will be retried: {error}")

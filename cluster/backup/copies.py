@@ -42,7 +42,7 @@ class Source:
     def __str__(self) -> str:
         return self.label or self.path
 
-    def below(self, *names: str) -> "Source":
+    def below(self, *names: str) -> Source:
         return Source(os.path.join(self.path, *names), self.files, os.path.join(str(self), *names))
 
     @property

@@ -38,7 +38,7 @@ class SecurityStatus(NamedTuple):
     """The reason why the node could not load its latest TLS files, or an empty string if loading succeeded."""
 
     @staticmethod
-    def decode(reply: object) -> "SecurityStatus":
+    def decode(reply: object) -> SecurityStatus:
         if not isinstance(reply, dict) or not reply.keys() >= set(SecurityStatus._fields):
             raise ProtocolError(f"invalid security status in the response: {reply!r:.100}")
         return SecurityStatus(*(reply[name] for name in SecurityStatus._fields))
@@ -78,7 +78,7 @@ class AccessAdministration:
         self.administrators = administrators
 
     @staticmethod
-    async def begin(client: Client, *, timeout: float) -> "AccessAdministration":
+    async def begin(client: Client, *, timeout: float) -> AccessAdministration:
         """Creates an instance. Raises BadRequest if access control is disabled."""
         security = SecurityStatus.decode(await client.call("security", read_only=True))
         if security.access == "open":

@@ -49,15 +49,15 @@ class AwaitableClient:
         client: The client to connect.
     """
 
-    def __init__(self, client: "Client") -> None:
+    def __init__(self, client: Client) -> None:
         self._client = client
 
-    def __await__(self) -> Generator[object, None, "Client"]:
+    def __await__(self) -> Generator[object, None, Client]:
         return self._client.start().__await__()
 
     __exit__ = NEEDS_ASYNC_WITH
 
-    async def __aenter__(self) -> "Client":
+    async def __aenter__(self) -> Client:
         return await self._client.start()
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
@@ -170,7 +170,7 @@ class Client(AwaitableClient, KeyOperations, LeaseOperations, MemberOperations, 
     def __repr__(self) -> str:
         return f"<Client {self._network.describe()}>"
 
-    async def start(self, *, timeout: float | None = None) -> "Client":
+    async def start(self, *, timeout: float | None = None) -> Client:
         """Connects to the cluster, and reopens the client if it is closed. Awaiting the client has the same effect.
 
         This method waits for the leader. If the client was created with `only_given=True`, it waits for any endpoint instead. If nodes
@@ -196,7 +196,7 @@ class Client(AwaitableClient, KeyOperations, LeaseOperations, MemberOperations, 
         self._starts_on_enter = False
         return self
 
-    async def __aenter__(self) -> "Client":
+    async def __aenter__(self) -> Client:
         self._reopen_if_loop_closed()
         return await self.start() if self._starts_on_enter or self._network.is_closed else self
 
@@ -311,7 +311,7 @@ class Client(AwaitableClient, KeyOperations, LeaseOperations, MemberOperations, 
         if self._network.is_closed:  # If the network is open, the child process has already reopened the client.
             self.abort()
 
-    def group(self, name: str) -> "Client":
+    def group(self, name: str) -> Client:
         """Returns the client for another replication group. It shares this client's connections.
 
         Repeated calls with the same name return the same object. Closing this client also closes the group's client. Closing the group's

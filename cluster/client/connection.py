@@ -90,7 +90,7 @@ class Connection(Stream):
     )
 
     def __init__(
-        self, *, on_notification: Callable[["Connection", str, list[object]], None], on_closed: Callable[["Connection", str], None]
+        self, *, on_notification: Callable[[Connection, str, list[object]], None], on_closed: Callable[[Connection, str], None]
     ) -> None:
         super().__init__(frame_size_max=PEER_FRAME_MAX)
         self._on_notification = on_notification
@@ -162,8 +162,8 @@ class Connection(Stream):
         return self._pinged_ms > 0 and not self._has_received
 
     def call(
-        self, method: str, params: tuple[object, ...], deadline_ms: int, future: "asyncio.Future[object] | None" = None
-    ) -> "asyncio.Future[object]":
+        self, method: str, params: tuple[object, ...], deadline_ms: int, future: asyncio.Future[object] | None = None
+    ) -> asyncio.Future[object]:
         """Sends a request. The given or a new future yields the result, or raises the node's error, ConnectionLost or DeadlinePassed."""
         loop = self._loop
         if loop is None or self._transport is None:
@@ -180,14 +180,14 @@ class Connection(Stream):
             self.is_full = True
         return future
 
-    def await_again(self, request_id: int, deadline_ms: int) -> "asyncio.Future[object]":
+    def await_again(self, request_id: int, deadline_ms: int) -> asyncio.Future[object]:
         """Returns a new future for a request that has just timed out."""
         future: asyncio.Future[object] = asyncio.get_running_loop().create_future()
         self._pending[request_id] = (future, deadline_ms)
         self._futile_sweep_count, self._is_upload_abandoned = 0, False
         return future
 
-    def write(self, group: str, session: WritingSession, sequence: int, command: bytes, deadline_ms: int) -> "asyncio.Future[object]":
+    def write(self, group: str, session: WritingSession, sequence: int, command: bytes, deadline_ms: int) -> asyncio.Future[object]:
         """Sends a write in one batch with the session's other writes of this event loop iteration. The returned future behaves like that
         of a `propose` request.
         """
@@ -253,7 +253,7 @@ class Connection(Stream):
             with suppress(RuntimeError):
                 self._loop.call_soon_threadsafe(self.notify, method, params)
 
-    def wait_for_capacity(self, deadline_ms: int) -> "asyncio.Future[None]":
+    def wait_for_capacity(self, deadline_ms: int) -> asyncio.Future[None]:
         """Returns a future that resolves when another request can be sent. Callers are served in FIFO order."""
         if self._loop is None or self._transport is None:
             raise NotSent
@@ -410,8 +410,8 @@ class ExtraConnection(Connection):
         self._calls: set[asyncio.Future[object]] = set()
 
     def call(
-        self, method: str, params: tuple[object, ...], deadline_ms: int, future: "asyncio.Future[object] | None" = None
-    ) -> "asyncio.Future[object]":
+        self, method: str, params: tuple[object, ...], deadline_ms: int, future: asyncio.Future[object] | None = None
+    ) -> asyncio.Future[object]:
         future = super().call(method, params, deadline_ms, future)
         if method != "propose":
             self._calls.add(future)
@@ -439,7 +439,7 @@ def _request_frame(request_id: int, method: str, params: tuple[object, ...]) -> 
     return frame
 
 
-def _expire[T](pending: dict[int, tuple["asyncio.Future[T]", int]], now_ms: int) -> list[int]:
+def _expire[T](pending: dict[int, tuple[asyncio.Future[T], int]], now_ms: int) -> list[int]:
     gone = [key for key, (future, deadline_ms) in pending.items() if deadline_ms <= now_ms or future.done()]
     for key in gone:
         future, _ = pending.pop(key)

@@ -234,7 +234,7 @@ class Leader:
         if self._round is not None and not self._round.done():
             self._round.set_result(None)
 
-    def _on_search_done(self, _: "asyncio.Task[None]") -> None:
+    def _on_search_done(self, _: asyncio.Task[None]) -> None:
         self._search = None
         if self.connection is None and (self._leader_waiters or self._node_waiters):
             self.search()
@@ -266,7 +266,7 @@ class Leader:
         response.add_done_callback(lambda response: self._on_status(endpoint, connection, response))
         self._network.begin_sweeping()
 
-    def _on_status(self, endpoint: Endpoint, connection: Connection, response: "asyncio.Future[object]") -> None:
+    def _on_status(self, endpoint: Endpoint, connection: Connection, response: asyncio.Future[object]) -> None:
         self._pending_status.discard(connection)
         if response.cancelled() or endpoint.connection is not connection:
             response.cancelled() or response.exception()

@@ -81,7 +81,7 @@ class Lease:
     def _has_reconnected(self) -> bool:
         return self._requests.leader.connection not in (self._granted_on, None)
 
-    async def __aenter__(self) -> "Lease":
+    async def __aenter__(self) -> Lease:
         self._enter()
         return self
 

@@ -98,7 +98,7 @@ class Endpoint:
     """A human-readable explanation of why the node is not connected or not responding."""
     refusal: QuorateError | None = None
     """The error with which the node last rejected this client."""
-    spare: "Endpoint | None" = None
+    spare: Endpoint | None = None
     """Holds a second connection to the node, on which lease renewals pass a backlog. It is closed with the first one."""
     is_spare: bool = False
     is_extra: bool = False
@@ -530,7 +530,7 @@ class Network:
             connection.close("the client is closed")
 
 
-def _cancel_unless_finishing(attempt: "asyncio.Future[None]", iteration_count: int) -> None:
+def _cancel_unless_finishing(attempt: asyncio.Future[None], iteration_count: int) -> None:
     if iteration_count and not attempt.done():
         attempt.get_loop().call_soon(_cancel_unless_finishing, attempt, iteration_count - 1)
     else:

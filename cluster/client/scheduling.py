@@ -34,7 +34,7 @@ objects start a garbage collection. Waking 10,000 tasks at once would start 20 c
 """
 
 
-_wake_ups: "WeakValueDictionary[asyncio.AbstractEventLoop, deque[asyncio.Future[None]]]" = WeakValueDictionary()
+_wake_ups: WeakValueDictionary[asyncio.AbstractEventLoop, deque[asyncio.Future[None]]] = WeakValueDictionary()
 """The futures that `wake` has yet to resolve, for each event loop. Only the scheduled callback keeps a queue alive."""
 
 
@@ -49,7 +49,7 @@ def backoff_ms(attempt: int, rng: Random) -> int:
     return rng.randint(pause // 2, pause)
 
 
-def wake(waiters: "list[asyncio.Future[None]]") -> None:
+def wake(waiters: list[asyncio.Future[None]]) -> None:
     """Resolves futures of one event loop. A single future is resolved at once. Several are resolved in order, WAKE_UPS_MAX in each
     iteration of the loop, together with those of the loop's other clients.
     """
@@ -65,7 +65,7 @@ def wake(waiters: "list[asyncio.Future[None]]") -> None:
     queue.extend(waiters)
 
 
-def _wake_some(queue: "deque[asyncio.Future[None]]", loop: asyncio.AbstractEventLoop) -> None:
+def _wake_some(queue: deque[asyncio.Future[None]], loop: asyncio.AbstractEventLoop) -> None:
     for _ in range(min(len(queue), WAKE_UPS_MAX)):
         if not (waiter := queue.popleft()).done():
             waiter.set_result(None)
@@ -83,7 +83,7 @@ class Waiters[T]:
     def __len__(self) -> int:
         return len(self._waiting)
 
-    def add(self, deadline_ms: int) -> "asyncio.Future[T]":
+    def add(self, deadline_ms: int) -> asyncio.Future[T]:
         if len(self._waiting) >= WAITERS_MAX:
             raise Overloaded(
                 f"{WAITERS_MAX} requests from this client are already waiting for {self._what}; send fewer concurrent requests"

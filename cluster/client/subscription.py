@@ -52,7 +52,7 @@ class Subscription:
         self.reply: object = None
         """The result of the method that started the subscription."""
 
-    async def __aenter__(self) -> "Subscription":
+    async def __aenter__(self) -> Subscription:
         self._network.on_notification.append(self._on_notification)
         self._network.on_lost.append(self._on_lost)
         self._requests.leader.relays.users.append(self._uses)
@@ -66,7 +66,7 @@ class Subscription:
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         self._close()
 
-    def __aiter__(self) -> "Subscription":
+    def __aiter__(self) -> Subscription:
         return self
 
     async def __anext__(self) -> list[object]:

@@ -7,10 +7,9 @@ is fully connected can elect another. Fewer links do not guarantee an election, 
 from collections.abc import Iterable
 from functools import lru_cache
 from itertools import combinations
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
-if TYPE_CHECKING:
-    from quorate.cluster.client.status import NodeStatus
+lazy from quorate.cluster.client.status import NodeStatus
 
 Link = tuple[str, str]
 """The names of two nodes, in alphabetical order."""
@@ -48,7 +47,7 @@ def tolerance(voters: Voters) -> int:
     return most
 
 
-def broken_links(statuses: "Iterable[NodeStatus]") -> dict[Link, list[str]]:
+def broken_links(statuses: Iterable[NodeStatus]) -> dict[Link, list[str]]:
     """Returns the broken links between these nodes, with what each end reports. One end suffices."""
     nodes = {status.node: status for status in statuses}
     found: dict[Link, list[str]] = {}
@@ -59,5 +58,5 @@ def broken_links(statuses: "Iterable[NodeStatus]") -> dict[Link, list[str]]:
     return found
 
 
-def is_stalled(status: "NodeStatus") -> bool:
+def is_stalled(status: NodeStatus) -> bool:
     return any(alarm.kind == "disk_stalled" for alarm in status.alarms)

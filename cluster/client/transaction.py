@@ -230,17 +230,17 @@ class KeyValueTransaction:
     def __bool__(self) -> bool:
         raise TypeError("a key-value transaction that has not run is neither true nor false; test the result of commit() instead")
 
-    def when(self, *conditions: Comparison) -> "KeyValueTransaction":
+    def when(self, *conditions: Comparison) -> KeyValueTransaction:
         """Adds `conditions`, all of which must be true for the `then` operations to run. Returns this builder."""
         self._comparisons += conditions
         return self
 
-    def then(self, *operations: Operation) -> "KeyValueTransaction":
+    def then(self, *operations: Operation) -> KeyValueTransaction:
         """Adds `operations` to run if all conditions are true. Returns this builder."""
         self._then += operations
         return self
 
-    def otherwise(self, *operations: Operation) -> "KeyValueTransaction":
+    def otherwise(self, *operations: Operation) -> KeyValueTransaction:
         """Adds `operations` to run if any condition is false. Returns this builder."""
         self._otherwise += operations
         return self

@@ -57,7 +57,7 @@ class Watch:
     """
 
     def __init__(
-        self, watches: "Watches", start: bytes, end: bytes, *, from_revision: int, previous: bool, from_leader: bool, timeout_ms: int
+        self, watches: Watches, start: bytes, end: bytes, *, from_revision: int, previous: bool, from_leader: bool, timeout_ms: int
     ) -> None:
         self.revision = from_revision - 1 if from_revision else -1
         """The revision up to which all changes have been received. For a watch without `from_revision`, it is -1 until the watch starts."""
@@ -96,14 +96,14 @@ class Watch:
         if self.connection is not None:
             self._watches.abandon(self.connection, self.id)
 
-    async def __aenter__(self) -> "Watch":
+    async def __aenter__(self) -> Watch:
         await self._subscribe()
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         self.close()
 
-    def __aiter__(self) -> "Watch":
+    def __aiter__(self) -> Watch:
         return self
 
     async def __anext__(self) -> WatchEvent:
@@ -139,7 +139,7 @@ class Watch:
 
     # Notifications from the node
 
-    def _on_events(self, batch: WatchBatch, size_bytes: int) -> "asyncio.Future[None] | None":
+    def _on_events(self, batch: WatchBatch, size_bytes: int) -> asyncio.Future[None] | None:
         """Buffers one batch of events. An empty batch only advances the watch's revision.
 
         If a task is waiting and the buffer was empty, returns the future that the caller must resolve to wake the task.

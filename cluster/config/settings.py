@@ -129,7 +129,7 @@ class DiscoverConfig(Section):
         return bool(self.dns or self.file)
 
     @model_validator(mode="after")
-    def _check_source(self) -> "DiscoverConfig":
+    def _check_source(self) -> DiscoverConfig:
         if (self.dns and self.file) or (self.expect and not self.is_on):
             raise ValueError("set exactly one of discover.dns and discover.file")
         if self.dns and self.expect is None:
@@ -180,7 +180,7 @@ class TlsConfig(Section):
     identify_by_host: bool = Field(default=False, description="give a node's permissions to any certificate for a member's peer host")
 
     @model_validator(mode="after")
-    def _check_files(self) -> "TlsConfig":
+    def _check_files(self) -> TlsConfig:
         if self.mode != "off" and not (self.certificate and self.key and self.authority):
             raise ValueError(
                 f'mode = "{self.mode}" requires the settings `certificate`, `key` and `authority`; '
@@ -199,7 +199,7 @@ class AccessConfig(Section):
     audit: Literal["changes", "writes"] = "changes"
 
     @model_validator(mode="after")
-    def _check_administrators(self) -> "AccessConfig":
+    def _check_administrators(self) -> AccessConfig:
         if self.mode != "open" and not any(self.administrators):
             raise ValueError(
                 f'mode = "{self.mode}" requires administrators = ["NAME"], where NAME is the user name in a client certificate; '
@@ -220,7 +220,7 @@ class TimingConfig(Section):
     idle_groups_sleep: bool = Field(default=True, description="let idle groups stop their heartbeats and timers")
 
     @model_validator(mode="after")
-    def _check_order(self) -> "TimingConfig":
+    def _check_order(self) -> TimingConfig:
         if self.heartbeat_ms * 3 > self.election_timeout_ms:
             raise ValueError(
                 "election_timeout_ms must be at least three times heartbeat_ms, got election_timeout_ms = "
@@ -290,7 +290,7 @@ class LogshipConfig(Section):
     )
 
     @model_validator(mode="after")
-    def _check_acks(self) -> "LogshipConfig":
+    def _check_acks(self) -> LogshipConfig:
         if self.mode == "async" and (self.acks, self.ack_timeout_ms) != (1, 1000):
             raise ValueError('acks and ack_timeout_ms require mode = "semisync", because async mode does not wait for replicas')
         return self
@@ -380,7 +380,7 @@ class NodeConfig(BaseSettings):
     services: ServicesConfig = ServicesConfig()
 
     @model_validator(mode="after")
-    def _check_members(self) -> "NodeConfig":
+    def _check_members(self) -> NodeConfig:
         if self.members and self.discover.is_on:
             raise ValueError("`discover` and `members` cannot both be set; remove one of them")
         if not self.join and not self.discover.is_on and self.node not in self.members:
@@ -391,7 +391,7 @@ class NodeConfig(BaseSettings):
         return self
 
     @model_validator(mode="after")
-    def _check_addresses(self) -> "NodeConfig":
+    def _check_addresses(self) -> NodeConfig:
         for section, address in (("peer", self.peer_address), ("client", self.client_address)):
             if _is_wildcard(address):
                 raise ValueError(
@@ -401,7 +401,7 @@ class NodeConfig(BaseSettings):
         return self
 
     @model_validator(mode="after")
-    def _check_security(self) -> "NodeConfig":
+    def _check_security(self) -> NodeConfig:
         if self.access.mode == "required" and self.tls.mode != "required":
             raise ValueError('access.mode = "required" requires tls.mode = "required"; otherwise anyone could connect as a peer')
         if self.access.mode == "observe" and self.tls.mode == "off":
@@ -423,7 +423,7 @@ class NodeConfig(BaseSettings):
         return {name: {} for name in value}
 
     @model_validator(mode="after")
-    def _check_priorities(self) -> "NodeConfig":
+    def _check_priorities(self) -> NodeConfig:
         elects = WITHOUT_PRIORITIES.get(self.engine)
         for group in (DEFAULT_GROUP, *self.groups):
             where = "" if group == DEFAULT_GROUP else f"groups.{group}."
@@ -438,7 +438,7 @@ class NodeConfig(BaseSettings):
         return self
 
     @model_validator(mode="after")
-    def _check_logship(self) -> "NodeConfig":
+    def _check_logship(self) -> NodeConfig:
         if self.engine != "logship" and self.logship != LogshipConfig():
             raise ValueError(f'logship: these settings require engine = "logship", got "{self.engine}"; remove the [logship] section')
         return self
@@ -460,7 +460,7 @@ class NodeConfig(BaseSettings):
             return listener.advertise
         return as_member if as_member and _is_wildcard(listener.listen) else listener.listen
 
-    def for_group(self, group: str) -> "NodeConfig":
+    def for_group(self, group: str) -> NodeConfig:
         """Returns the node's settings with the group's overrides applied."""
         own = self.groups.get(group)
         if own is None:

@@ -10,6 +10,7 @@ from importlib import import_module
 from urllib.parse import parse_qsl, urlencode
 
 from aiohttp import web
+lazy from markupsafe import Markup
 
 from quorate.cluster.http.application import status_of
 from quorate.cluster.http.caller import CALLER
@@ -17,6 +18,7 @@ from quorate.cluster.wire.permissions import OPERATOR
 from quorate.errors import QuorateError
 from quorate.text import visible
 from quorate.units import format_size
+lazy from quorate.cluster.http import templating
 
 PACKAGE = "quorate.cluster.dashboard"
 OVERVIEW = "/"
@@ -69,10 +71,6 @@ def render(template: str, *, tab: str, node: str, package: str = PACKAGE, proble
 
     If `problem` is set, the page displays that error message and does not refresh automatically.
     """
-    from markupsafe import Markup
-
-    from quorate.cluster.http import templating
-
     style, script = (templating.source(name, PACKAGE) for name in ("dashboard.css", "dashboard.js"))
     caller = CALLER.get()
     is_operator = caller is None or all(map(caller.may, OPERATOR))

@@ -6,22 +6,24 @@ A page's modules are imported when the page is first opened, so a node whose das
 import asyncio
 from collections.abc import Iterable
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
+
+lazy from aiohttp import web
+lazy from aiohttp.web import Response, RouteDef
+lazy from pydantic import BaseModel
 
 from quorate.cluster.http.caller import current_caller
 from quorate.cluster.node.services import HostingNode, Service
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.cluster.wire.permissions import ANY_USER, OPERATOR, Permission
 from quorate.errors import QuorateError
-
-if TYPE_CHECKING:
-    from aiohttp.web import Response, RouteDef
-    from pydantic import BaseModel
-
-    from quorate.cluster.dashboard.charts import Histories
-    from quorate.cluster.dashboard.layout import Query
-    from quorate.cluster.dashboard.page import ClusterDetails
-    from quorate.cluster.overview.view import View
+lazy from quorate.cluster.dashboard import charts, keys, layout, page, runbooks
+lazy from quorate.cluster.dashboard.charts import Histories
+lazy from quorate.cluster.dashboard.layout import Query
+lazy from quorate.cluster.dashboard.members import query_members
+lazy from quorate.cluster.dashboard.page import ClusterDetails
+lazy from quorate.cluster.http.application import CHALLENGE
+lazy from quorate.cluster.overview.view import View
 
 CACHE_S, CACHE_S_PER_GROUP = 1.0, 0.005
 """The time for which the nodes' status responses are cached: a base time, plus an additional time per group.
@@ -31,8 +33,8 @@ All users share the cache. The time grows with the number of groups because more
 
 
 class _CachedStatus(NamedTuple):
-    view: "View"
-    details: "ClusterDetails"
+    view: "View"  # noqa: UP037 - keeps the import lazy
+    details: "ClusterDetails"  # noqa: UP037 - keeps the import lazy
     notice: str
     expires_s: float
 
@@ -41,14 +43,12 @@ class DashboardService(Service):
     name = "dashboard"
     http_modules = ("quorate.cluster.dashboard.keys",)
 
-    def __init__(self, node: HostingNode, settings: "BaseModel") -> None:
+    def __init__(self, node: HostingNode, settings: BaseModel) -> None:
         super().__init__(node, settings)
         self._refresh_task: asyncio.Task[_CachedStatus] | None = None
         self._histories: Histories | None = None
 
-    def routes(self) -> "Iterable[RouteDef]":
-        from quorate.cluster.dashboard import keys, layout
-
+    def routes(self) -> Iterable[RouteDef]:
         route = partial(layout.route, node=self.node.name)
         return [
             route(layout.OVERVIEW, self._overview, module="quorate.cluster.dashboard.page"),
@@ -67,15 +67,11 @@ class DashboardService(Service):
         """
         return ANY_USER
 
-    async def _overview(self, query: "Query") -> "Response":
+    async def _overview(self, query: Query) -> Response:
         """Serves the overview page, which is the landing page.
 
         If the user is not allowed to see the overview, the browser is redirected to the key browser.
         """
-        from aiohttp import web
-
-        from quorate.cluster.dashboard import layout, page
-
         caller = current_caller()
         if caller.is_navigation and not all(map(caller.may, OPERATOR)):
             return web.Response(status=303, headers={"Location": layout.KEYS})
@@ -83,28 +79,19 @@ class DashboardService(Service):
         node = self.node
         return layout.respond(page.render(view, node.facts(), node=node.name, unix_ms=node.unix_ms(), notice=notice, details=details))
 
-    async def _groups(self, query: "Query") -> "Response":
-        from quorate.cluster.dashboard import layout, page
-
+    async def _groups(self, query: Query) -> Response:
         view, details, notice, _ = await self._cached_status()
         return layout.respond(page.render_groups(view, details, query, node=self.node.name, notice=notice))
 
-    async def _runbooks(self, query: "Query") -> "Response":
-        from quorate.cluster.dashboard import layout, runbooks
-
+    async def _runbooks(self, query: Query) -> Response:
         return layout.respond(runbooks.render(self.node.name))
 
-    async def _log_in(self, query: "Query") -> "Response":
+    async def _log_in(self, query: Query) -> Response:
         """Lets the user switch accounts. Responds with status 401 for as long as the caller is the user named in the `instead_of` query
         parameter.
 
         A 401 response is the only way to make a browser forget a password and prompt for new credentials.
         """
-        from aiohttp import web
-
-        from quorate.cluster.dashboard import layout
-        from quorate.cluster.http.application import CHALLENGE
-
         caller = current_caller()
         if caller.has_secret and caller.request.user.encode() == query.get("instead_of"):
             response = layout.respond(
@@ -122,9 +109,6 @@ class DashboardService(Service):
         return await asyncio.shield(task)
 
     async def _refresh(self) -> _CachedStatus:
-        from quorate.cluster.dashboard import charts, page
-        from quorate.cluster.dashboard.members import query_members
-
         members, notice = [], ""
         try:
             members = list(self.node.replica(DEFAULT_GROUP).core.configuration.members)

@@ -148,7 +148,7 @@ class Guard:
             if connection.closed_because and not connection.change_count:
                 self._node.start(_close_when_idle(peer, connection.closed_because))
 
-    def _connection(self, peer: Peer) -> "_Connection":
+    def _connection(self, peer: Peer) -> _Connection:
         connection = self._connections.get(peer)
         if connection is None:
             connection = _Connection(self._control, peer, self._uses_common_names)
@@ -188,7 +188,7 @@ class _Connection:
         self._users: dict[Login, _User] = {}
         self._timer = asyncio.get_running_loop().call_later(LOGIN_S_MAX, self._close_without_user)
 
-    def log_in(self, token: bytes, method: str, now_s: int) -> "_User":
+    def log_in(self, token: bytes, method: str, now_s: int) -> _User:
         """Verifies a token that this connection has not presented recently, and returns its user."""
         if self.closed_because:
             raise Unavailable(self.closed_because)

@@ -61,7 +61,7 @@ class Caller(Protocol):
     def owner(self) -> bytes:
         """The tag that marks the user's leases. It is empty for an anonymous caller in `observe` mode."""
 
-    def require(self, needs: "list[Permission]") -> None:
+    def require(self, needs: list[Permission]) -> None:
         """Authorizes, audits and rate-limits one request. Raises a `QuorateError` or an `RpcError` if the request is refused."""
 
     def may_read(self, group: str, start: bytes, end: bytes | None = None) -> bool:

@@ -107,7 +107,7 @@ class EtcdClient:
         return await self._unary(await self._prepare(deadline_s), METHODS[name], request, deadline_s)
 
     @asynccontextmanager
-    async def stream(self, name: str, *, timeout_s: float) -> AsyncIterator["Stream"]:
+    async def stream(self, name: str, *, timeout_s: float) -> AsyncIterator[Stream]:
         """Starts a call of a streaming method, and cancels it when the block exits. The timeout applies to connecting and logging in."""
         self._token = None  # A server may report an expired token in the middle of a stream, where the call cannot be repeated.
         connection = await self._prepare(asyncio.get_running_loop().time() + timeout_s)
@@ -117,7 +117,7 @@ class EtcdClient:
     def _headers_of(self, method: Method) -> Headers:
         return [(b":path", method.path), *self._headers, *([(b"token", self._token)] if self._token else [])]
 
-    async def _unary(self, connection: "_Connection", method: Method, request: Message, deadline_s: float) -> Message:
+    async def _unary(self, connection: _Connection, method: Method, request: Message, deadline_s: float) -> Message:
         left_ms = min(max(ceil((deadline_s - asyncio.get_running_loop().time()) * 1_000), 1), TIMEOUT_MS_MAX)
         read_count = connection.read_count
         with connection.open(method, [*self._headers_of(method), (b"grpc-timeout", b"%dm" % left_ms)]) as stream:
@@ -133,7 +133,7 @@ class EtcdClient:
                     connection.close("the server is not responding")  # Otherwise a dead connection would be used for many minutes.
                 raise NoResponse(Code.DEADLINE_EXCEEDED, "the request timed out") from None
 
-    async def _prepare(self, deadline_s: float) -> "_Connection":
+    async def _prepare(self, deadline_s: float) -> _Connection:
         """Returns an open connection, after logging in if necessary."""
         try:
             async with asyncio.timeout_at(deadline_s), self._preparing:
@@ -147,7 +147,7 @@ class EtcdClient:
         except (OSError, UnicodeError) as error:
             raise NotSent(Code.UNAVAILABLE, _describe(error)) from None
 
-    async def _connect(self) -> "_Connection":
+    async def _connect(self) -> _Connection:
         connected = await tcp.connect_socket(await tcp.resolve(self._host, self._port))
         transport, connection = await asyncio.get_running_loop().create_connection(
             _Connection, sock=connected, ssl=self._tls, server_hostname=self._host if self._tls else None
@@ -163,7 +163,7 @@ class EtcdClient:
             raise NotSent(Code.UNAVAILABLE, f"{connection.closed_because}; the server {cause}, or this is not its gRPC port")
         return connection
 
-    async def _log_in(self, connection: "_Connection", deadline_s: float) -> bytes:
+    async def _log_in(self, connection: _Connection, deadline_s: float) -> bytes:
         try:
             token: str = (await self._unary(connection, METHODS["Authenticate"], self._login, deadline_s)).token
         except RpcError as error:
@@ -184,7 +184,7 @@ def _describe(error: Exception) -> str:
 class Stream:
     """One call. At most one task may send, and at most one may receive. Cancelling `receive` loses no response."""
 
-    def __init__(self, connection: "_Connection", id: int, method: Method) -> None:
+    def __init__(self, connection: _Connection, id: int, method: Method) -> None:
         self._connection = connection
         self._id = id
         self._method = method

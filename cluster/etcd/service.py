@@ -2,7 +2,6 @@
 
 from collections.abc import Iterable, Mapping
 from importlib.util import find_spec
-from typing import TYPE_CHECKING
 
 from pydantic import BaseModel, ConfigDict, Field, field_validator
 
@@ -12,9 +11,8 @@ from quorate.cluster.replicated_log import DEFAULT_GROUP, OWN_GROUP
 from quorate.cluster.wire.permissions import ANY_USER
 from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.cluster.wire.tcp import split_address
-
-if TYPE_CHECKING:
-    from quorate.cluster.etcd.api import EtcdApi
+lazy from quorate.cluster.config.settings import checked_dialable
+lazy from quorate.cluster.etcd.api import EtcdApi
 
 MISSING_EXTRA = "etcd's API needs the packages h11, h2, protobuf and wsproto; run `pip install '.[etcd]'` in a checkout of Quorate"
 
@@ -49,8 +47,6 @@ class EtcdSettings(BaseModel):
     @field_validator("advertise")
     @classmethod
     def _check_advertise(cls, address: str) -> str:
-        from quorate.cluster.config.settings import checked_dialable  # The `quorate` command imports this module at startup.
-
         return address and checked_dialable(address)
 
     @field_validator("group")
@@ -80,8 +76,6 @@ class EtcdService(Service):
         self._api: EtcdApi | None = None
 
     def open_port(self) -> ServicePort:
-        from quorate.cluster.etcd.api import EtcdApi  # It needs the `etcd` extra.
-
         settings = self._settings
         address = settings.advertise or settings.listen
         self._api = EtcdApi(

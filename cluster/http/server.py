@@ -14,9 +14,11 @@ import re
 from collections.abc import Callable, Iterable, Sequence
 from http import HTTPStatus
 from importlib import import_module
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 import structlog
+lazy from aiohttp.typedefs import Handler
+lazy from aiohttp.web import AppRunner, Request, RouteDef, StreamResponse, middleware
 
 from quorate.cluster.http.guard import METRICS, PROBES, HttpGuard
 from quorate.cluster.http.samples import Sample
@@ -24,10 +26,7 @@ from quorate.cluster.security.tls.listening import Port
 from quorate.cluster.security.tls.node import Listening, handshake_count, listen, stop_accepting
 from quorate.cluster.wire.draining import GRACE_S, HANDSHAKES_S, wait_while
 from quorate.cluster.wire.tcp import descriptor, hosts_to_listen_on, join_address, set_keepalive, split_address
-
-if TYPE_CHECKING:
-    from aiohttp.typedefs import Handler
-    from aiohttp.web import AppRunner, Request, RouteDef, StreamResponse
+lazy from quorate.cluster.http.application import make_application
 
 PATHS = (*PROBES, METRICS)
 NOT_LOADED = "the HTTP routes cannot be loaded"
@@ -64,7 +63,7 @@ class AdminServer:
         ready: Probe,
         samples: Callable[[], Iterable[Sample]],
         *,
-        routes: "Callable[[], Iterable[RouteDef]]" = tuple,
+        routes: Callable[[], Iterable[RouteDef]] = tuple,
         modules: Sequence[str] = (),
         refusal: Callable[[int], str] = lambda descriptor: "",
         guard: HttpGuard | None = None,
@@ -134,12 +133,9 @@ class AdminServer:
         loop.
         """
         self._import_modules()
-        from aiohttp.web import AppRunner, middleware
-
-        from quorate.cluster.http.application import make_application
 
         @middleware
-        async def counted(request: "Request", handler: "Handler") -> "StreamResponse":
+        async def counted(request: Request, handler: Handler) -> StreamResponse:
             self._request_count += 1
             try:
                 if self._is_restarting() and request.path not in PATHS:
@@ -168,7 +164,7 @@ class AdminServer:
         for name in self._modules:
             import_module(name)
 
-    def _serve_with_application(self, connection: "_AcceptedConnection") -> None:
+    def _serve_with_application(self, connection: _AcceptedConnection) -> None:
         if self._runner is not None:
             assert self._runner.server is not None
             connection.hand_over(self._runner.server())
@@ -196,7 +192,7 @@ class AdminServer:
         finally:
             self._loading = None
 
-    def _waiting(self) -> list["_AcceptedConnection"]:
+    def _waiting(self) -> list[_AcceptedConnection]:
         return [connection for connection in self._accepted if connection.needs_application]
 
     def _probe(self, path: str) -> tuple[int, str]:

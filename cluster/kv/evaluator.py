@@ -29,7 +29,7 @@ class _Path:
 
     __slots__ = ("steps", "succeeded")
 
-    def __init__(self, succeeded: bool, steps: list["_Path | Leaf"]) -> None:
+    def __init__(self, succeeded: bool, steps: list[_Path | Leaf]) -> None:
         self.succeeded = succeeded
         self.steps = steps
 
@@ -38,7 +38,7 @@ class Branch(NamedTuple):
     """The result of a transaction without writes."""
 
     succeeded: bool
-    results: list["Selected | Branch"]
+    results: list[Selected | Branch]
 
 
 def read(reader: Reader, request: Selection | Transaction) -> Work[Selected | Branch]:

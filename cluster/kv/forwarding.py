@@ -9,7 +9,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import chain, islice, repeat
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from quorate.backoff import Backoff
 from quorate.clock import Clock
@@ -22,10 +22,8 @@ from quorate.cluster.replicated_log import Consistency
 from quorate.cluster.wire.rpc import CLIENT_ELEMENTS_MAX, unexpected_failure
 from quorate.errors import BadRequest, Forbidden, Overloaded, QuorateError, Unavailable
 from quorate.protocols.shared.sessions import plain
-
-if TYPE_CHECKING:  # See quorate.cluster.node.services.
-    from quorate.cluster.replica.reading import Responder
-    from quorate.cluster.replica.replica import Replica
+lazy from quorate.cluster.replica.reading import Responder
+lazy from quorate.cluster.replica.replica import Replica
 
 HOLD_MS_MAX = 5_000
 """How long a node tries to deliver a renewal. This outlasts an election with a split vote, and clients try other nodes meanwhile."""
@@ -48,7 +46,7 @@ can also get the result of `shortened_ttl_ms`.
 """
 
 
-def shortened_ttl_ms(replica: "Replica", id: int, now_ms: int) -> int | None:
+def shortened_ttl_ms(replica: Replica, id: int, now_ms: int) -> int | None:
     """Returns the TTL to confirm to the owner of a PENDING lease if the checkpoint would wait behind large entries, and otherwise None.
 
     More than half of the TTL outlasts the owner's next renewal.
@@ -58,7 +56,7 @@ def shortened_ttl_ms(replica: "Replica", id: int, now_ms: int) -> int | None:
     return left_ms if lease is not None and left_ms > lease.ttl_ms // 2 and replica.is_transferring() else None
 
 
-def renew_grants(replica: "Replica", clock: Clock, grants: list[Grant], is_idle: bool, responder: "Responder", request_id: int) -> None:
+def renew_grants(replica: Replica, clock: Clock, grants: list[Grant], is_idle: bool, responder: Responder, request_id: int) -> None:
     """Renews leases on the leader with one read barrier, and responds with a `Result` for each."""
     machine, term = machine_of(replica), replica.applier.term
 
@@ -110,7 +108,7 @@ class Forwarder:
         self._tunnels: dict[str, Tunnel] = {}
         self._opening: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
 
-    def forward(self, replica: "Replica", grants: list[Grant], respond: Callable[[Sequence[Result]], None], *, is_idle: bool) -> None:
+    def forward(self, replica: Replica, grants: list[Grant], respond: Callable[[Sequence[Result]], None], *, is_idle: bool) -> None:
         """Renews leases for an authorized caller. An idle renewal may be delayed briefly.
 
         `respond` is called once, with a result for each lease, or with none if no leader has answered in time.
@@ -126,12 +124,12 @@ class Forwarder:
             self._start(self._send_all(replica, waiting))
         waiting.append(_Request(grants, is_idle, self._node.clock.now_ms() + HOLD_MS_MAX, respond))
 
-    def _abandon_round(self, replica: "Replica") -> None:
+    def _abandon_round(self, replica: Replica) -> None:
         """Stops waiting for a leader that has been replaced, because it may never answer."""
         if (round := self._rounds.get(replica)) is not None and not round.expired():
             round.reschedule(asyncio.get_running_loop().time())
 
-    async def _send_all(self, replica: "Replica", waiting: deque[_Request]) -> None:
+    async def _send_all(self, replica: Replica, waiting: deque[_Request]) -> None:
         failure_count = 0
         while waiting:
             leader, answered_count = replica.core.leader, 0
@@ -154,7 +152,7 @@ class Forwarder:
             if waiting and not answered_count:
                 await asyncio.sleep(RETRY_S.delay(failure_count))
 
-    async def _send_round(self, replica: "Replica", leader: str, waiting: deque[_Request]) -> int:
+    async def _send_round(self, replica: Replica, leader: str, waiting: deque[_Request]) -> int:
         """Sends the oldest requests to the leader, and returns the number of those that have been answered."""
         node, timeout_s = self._node, ELECTION_TIMEOUTS_MAX * self._node.election_timeout_ms / 1000
         if leader == replica.node:

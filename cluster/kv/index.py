@@ -96,7 +96,7 @@ class KeyIndex:
             self._insert_chunk(len(self._chunks), keys[start : start + CHUNK_KEYS_MAX])
         self._count += len(keys)
 
-    def slice(self, start: bytes, end: bytes) -> "KeyIndex":
+    def slice(self, start: bytes, end: bytes) -> KeyIndex:
         """Returns the keys in a range. The slice shares its inner chunks, so this index must be frozen before it changes that range."""
         first, offset, last, stop = self._bounds(start, end)
         part = KeyIndex()
@@ -126,7 +126,7 @@ class KeyIndex:
             return stop - offset
         return sum(map(len, islice(self._chunks, first, last))) + stop - offset
 
-    def frozen(self) -> "KeyIndex":
+    def frozen(self) -> KeyIndex:
         """Returns a copy of the index that shares the current chunks. It copies only one pointer per chunk."""
         copy, self._shared = KeyIndex(), bytearray(b"\1") * len(self._chunks)
         copy._chunks, copy._lasts, copy._shared, copy._count = self._chunks.copy(), self._lasts.copy(), self._shared.copy(), self._count

@@ -215,7 +215,7 @@ class KeyValueMachine(ExtendedMachine):
         self.store.revision, self.store.history = revision, History(revision, self.history.limits)
         self.leases.forget_checkpoints()  # The leases may have been renewed since the backup.
 
-    def renumbering(self, index: int) -> "KeyValueMachine":
+    def renumbering(self, index: int) -> KeyValueMachine:
         """Returns a special state machine that only rewrites a snapshot, setting its revision to `index` and dropping its history. The
         result is the same as restoring the snapshot and calling `begin_anew(index)`, but rewriting is much faster.
         """

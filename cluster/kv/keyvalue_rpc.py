@@ -11,7 +11,6 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import chain
-from typing import TYPE_CHECKING
 
 from pydantic import BaseModel
 
@@ -37,9 +36,7 @@ from quorate.cluster.wire.permissions import ANY_USER, Permission, Verb
 from quorate.cluster.wire.rpc import ExtendedTypes, Method, ServerConnection
 from quorate.errors import BadRequest, Forbidden, LeaseNotFound, Overloaded, QuorateError
 from quorate.protocols.shared.sessions import plain
-
-if TYPE_CHECKING:  # See quorate.cluster.node.services.
-    from quorate.cluster.replica.replica import Replica
+lazy from quorate.cluster.replica.replica import Replica
 
 PENDING_MAX = 10_000
 """The maximum number of waiting keep-alive requests. A request waits if the leader has already proposed to expire its lease and the outcome
@@ -81,7 +78,7 @@ class KeyValueService(Service):
         self._forwarder = Forwarder(node, node.start)
         self._watching: dict[str, GroupWatches] = {}
 
-    def on_hosted(self, replica: "Replica") -> None:
+    def on_hosted(self, replica: Replica) -> None:
         if isinstance(machine := replica.machine, KeyValueMachine):
             machine.wanted_history_limits = self._settings.history_limits(replica.group)
             machine.history.on_discarded = partial(_free, replica.scheduler)
@@ -106,22 +103,22 @@ class KeyValueService(Service):
             "watch_progress": Method(self._for_watches(GroupWatches.progress), (str, int), ANY_USER),
         }
 
-    def needs_to_propose(self, replica: "Replica", command: bytes) -> Iterable[Permission]:
+    def needs_to_propose(self, replica: Replica, command: bytes) -> Iterable[Permission]:
         return required_permissions(replica, command)
 
-    def needs_to_query(self, replica: "Replica", query: bytes) -> Iterable[Permission]:
+    def needs_to_query(self, replica: Replica, query: bytes) -> Iterable[Permission]:
         return required_permissions(replica, query)
 
     written_key = staticmethod(written_key)
     restricted = staticmethod(restricted)
     redacted = staticmethod(redacted)
 
-    def claim(self, replica: "Replica", command: bytes, owner: bytes) -> bytes | None:
+    def claim(self, replica: Replica, command: bytes, owner: bytes) -> bytes | None:
         return claim(replica, command, owner)
 
     may_use_quota_reserve = staticmethod(is_coordination)
 
-    async def trim_history(self, replica: "Replica", keep_bytes: int) -> None:
+    async def trim_history(self, replica: Replica, keep_bytes: int) -> None:
         assert isinstance(replica.machine, KeyValueMachine), replica.machine
         revision = replica.machine.history.revision_to_keep(keep_bytes)
         await replica.propose(encode(compact(revision)), timeout=TRIM_S)
@@ -140,7 +137,7 @@ class KeyValueService(Service):
                 for (name, text), size in zip(GAUGES.items(), sizes, strict=True):
                     yield Sample(name, "gauge", text, labels, size)
 
-    def status(self, replica: "Replica") -> Mapping[str, object]:
+    def status(self, replica: Replica) -> Mapping[str, object]:
         machine = replica.machine
         if not isinstance(machine, KeyValueMachine):
             return {}
@@ -197,7 +194,7 @@ class KeyValueService(Service):
     def _needs_to_read_lease(self, group: str, lease: int) -> Iterable[Permission]:
         return required_permissions(self.node.replica(group), encode(commands.lease(lease)))
 
-    def _keep_alives_of(self, group: str) -> "KeepAlives":
+    def _keep_alives_of(self, group: str) -> KeepAlives:
         if group not in self._keep_alives:
             self._keep_alives[group] = KeepAlives(self.node.replica(group), self.node.clock)
         return self._keep_alives[group]
@@ -232,7 +229,7 @@ def _free(scheduler: Scheduler, segments: list[Segment]) -> None:
         scheduler.add(partial(_free, scheduler, segments))
 
 
-def _answer_forwarded(connection: ServerConnection, id: int, replica: "Replica", ttl_ms: int, results: Sequence[Result]) -> None:
+def _answer_forwarded(connection: ServerConnection, id: int, replica: Replica, ttl_ms: int, results: Sequence[Result]) -> None:
     if any(results):
         ttl_ms = ttl_ms if results[0] is True else results[0] or 0
         connection.reply(id, ttl_ms if replica.is_leader else [ttl_ms])
@@ -243,7 +240,7 @@ def _answer_forwarded(connection: ServerConnection, id: int, replica: "Replica",
 class KeepAlives:
     """Handles the lease keep-alives of one group."""
 
-    def __init__(self, replica: "Replica", clock: Clock) -> None:
+    def __init__(self, replica: Replica, clock: Clock) -> None:
         self.replica = replica
         self._machine = machine_of(replica)
         self._clock = clock

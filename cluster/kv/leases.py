@@ -178,7 +178,7 @@ class _Checkpoint(NamedTuple):
 
     number: int = -1
     command: bytes = b""
-    expiries: Mapping[int, int] = {}
+    expiries: Mapping[int, int] = frozendict()
     clock_ms: int = 0
     renewed: frozenset[int] = frozenset()
 

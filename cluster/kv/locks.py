@@ -245,7 +245,7 @@ class Outcomes:
             return self.ROLLED_BACK
         return self.ended[id][1] if id in self.ended else None
 
-    def copy(self) -> "Outcomes":
+    def copy(self) -> Outcomes:
         other = Outcomes()
         other.ended, other.rolled_back = self.ended.copy(), self.rolled_back.copy()
         other.forgotten_ended, other.forgotten_rolled_back = self.forgotten_ended, self.forgotten_rolled_back

@@ -123,7 +123,7 @@ class Transaction:
 
     __slots__ = ("conditions", "is_extended", "otherwise", "then")
 
-    def __init__(self, is_extended: bool, conditions: list[Condition], then: list["Step"], otherwise: list["Step"]) -> None:
+    def __init__(self, is_extended: bool, conditions: list[Condition], then: list[Step], otherwise: list[Step]) -> None:
         self.is_extended = is_extended
         self.conditions = conditions
         self.then = then

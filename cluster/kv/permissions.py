@@ -43,7 +43,7 @@ class Reader(Protocol):
     def may_read(self, group: str, start: bytes, end: bytes | None = None) -> bool: ...
 
 
-def required_permissions(replica: "Replica", encoded: bytes) -> Iterable[Permission]:
+def required_permissions(replica: Replica, encoded: bytes) -> Iterable[Permission]:
     """Returns the permissions that an encoded command or query requires. If an argument is invalid, it raises the request's error."""
     request = decoder.decode_request(encoded)
     if isinstance(request, op.Invalid) and request.is_bad_argument and (error := error_of(request.refusal().result)):
@@ -51,7 +51,7 @@ def required_permissions(replica: "Replica", encoded: bytes) -> Iterable[Permiss
     return list(_operation_permissions(replica, request)) or [Permission(READ, replica.group, None)]
 
 
-def claim(replica: "Replica", encoded: bytes, owner: bytes) -> bytes | None:
+def claim(replica: Replica, encoded: bytes, owner: bytes) -> bytes | None:
     """Rewrites a lease grant so that it records the lease's owner, and replaces each lease that does not exist by one that never will
     (named_leases.py). Returns None if the command needs no change.
     """
@@ -72,7 +72,7 @@ def check_lease_count(machine: KeyValueMachine, owner: bytes) -> None:
         raise Overloaded(f"this user has reached the limit of {LEASES_PER_USER_MAX} leases per group")
 
 
-def restricted(replica: "Replica", query: bytes, caller: Caller) -> bytes | Callable[[], bytes]:
+def restricted(replica: Replica, query: bytes, caller: Caller) -> bytes | Callable[[], bytes]:
     """Wraps a lease query so that its result omits the keys that the caller is not allowed to read.
 
     Checking the caller's permissions when the request arrives is not enough, because more keys can be attached to the lease before the
@@ -108,7 +108,7 @@ def redacted(group: str, result: bytes, caller: Reader) -> bytes:
     return codes.refusal(codes.LOCKED, StoredMessage.LOCKED.format(subject="a key", branch=fields["branch"]), began)
 
 
-def permissions_to_use_lease(replica: "Replica", id: int) -> Iterator[Permission]:
+def permissions_to_use_lease(replica: Replica, id: int) -> Iterator[Permission]:
     """Yields the permissions required to renew a lease or attach a key to it. For a lease without an owner, the caller needs write
     permission on all of the lease's keys.
     """
@@ -119,7 +119,7 @@ def permissions_to_use_lease(replica: "Replica", id: int) -> Iterator[Permission
         yield from _lease_key_permissions(lease, WRITE, replica.group)
 
 
-def _operation_permissions(replica: "Replica", request: op.Request) -> Iterator[Permission]:
+def _operation_permissions(replica: Replica, request: op.Request) -> Iterator[Permission]:
     group, leases = replica.group, set()
     for part in op.parts_of(request):
         match part:
@@ -177,7 +177,7 @@ def _lease_key_permissions(lease: Lease | None, verb: Verb, group: str) -> Itera
     return (need,)
 
 
-def _lease(replica: "Replica", id: int) -> Lease | None:
+def _lease(replica: Replica, id: int) -> Lease | None:
     """Returns the lease with this ID, or None if it has expired or was revoked.
 
     If the lease no longer exists, the state machine either rejects the request or, for a retry, returns the result of the first attempt. A

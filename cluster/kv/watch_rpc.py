@@ -8,7 +8,6 @@ While the node is ready, a connection whose watches ask for it gets watch_heartb
 
 from collections import Counter
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 from weakref import WeakKeyDictionary
 
 from quorate.cluster.kv.keyvalue import KeyValueMachine
@@ -20,9 +19,7 @@ from quorate.cluster.replicated_log import Consistency, client_is_too_old
 from quorate.cluster.wire.rpc import ServerConnection
 from quorate.errors import BadRequest, QuorateError, to_wire
 from quorate.protocols.core import HearsPrimary
-
-if TYPE_CHECKING:  # See quorate.cluster.node.services.
-    from quorate.cluster.replica.replica import Replica
+lazy from quorate.cluster.replica.replica import Replica
 
 PROGRESS_S = 1.0
 """The interval at which idle watches receive the current revision when the store changes slowly."""
@@ -39,14 +36,14 @@ _counts: WeakKeyDictionary[object, Counter[bytes | None]] = WeakKeyDictionary()
 """The numbers of watches of each node in this process, keyed by the node's scheduler."""
 
 
-def machine_of(replica: "Replica") -> KeyValueMachine:
+def machine_of(replica: Replica) -> KeyValueMachine:
     """Returns the replica's key-value state machine. Raises BadRequest if the group runs a different state machine."""
     if not isinstance(replica.machine, KeyValueMachine):
         raise BadRequest(f"group {replica.group!r} is not a key-value store: its state machine is {type(replica.machine).__name__}")
     return replica.machine
 
 
-def new_hub(replica: "Replica") -> WatchHub:
+def new_hub(replica: Replica) -> WatchHub:
     """Returns a hub that follows the replica, and that shares the limits on watches with all other hubs of the node."""
     hub = WatchHub(machine_of(replica), replica.scheduler.add, _counts.setdefault(replica.scheduler, Counter()))
     replica.on_applied.append(hub.advance)
@@ -56,7 +53,7 @@ def new_hub(replica: "Replica") -> WatchHub:
 class GroupWatches:
     """Serves the watches of one group on this node."""
 
-    def __init__(self, replica: "Replica") -> None:
+    def __init__(self, replica: Replica) -> None:
         self._replica = replica
         self.hub = new_hub(replica)
         self._clients: dict[ServerConnection, _ConnectionWatches] = {}
@@ -104,7 +101,7 @@ class GroupWatches:
         self._client(connection).shares_batches = True
         connection.reply(id, None)
 
-    def _client(self, connection: ServerConnection) -> "_ConnectionWatches":
+    def _client(self, connection: ServerConnection) -> _ConnectionWatches:
         client = self._clients.get(connection)
         if client is None:
             client = self._clients[connection] = _ConnectionWatches(self.hub, connection)

@@ -82,7 +82,7 @@ class _Audience:
 
     __slots__ = ("is_key", "rollback_count", "since", "sink", "stem", "unserved", "until", "watchers", "woken_at")
 
-    def __init__(self, sink: "Sink", is_key: bool, stem: bytes, rollback_count: int) -> None:
+    def __init__(self, sink: Sink, is_key: bool, stem: bytes, rollback_count: int) -> None:
         self.sink, self.is_key, self.stem, self.rollback_count = sink, is_key, stem, rollback_count
         self.watchers: dict[Watcher, None] = {}
         self.unserved: list[Watcher] = []
@@ -96,7 +96,7 @@ class _Audience:
 class Sink:
     """The watchers of one connection or stream, whose work is charged to `owner`. A subclass sends their events."""
 
-    def __init__(self, hub: "WatchHub", owner: Hashable = None) -> None:
+    def __init__(self, hub: WatchHub, owner: Hashable = None) -> None:
         self.hub, self.owner = hub, owner
         self.watchers: dict[int, Watcher] = {}
         self.cost = 0

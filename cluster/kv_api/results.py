@@ -136,7 +136,7 @@ class TxnResult(NamedTuple):
     """True if the `then` operations ran, and false if the `otherwise` operations ran."""
     revision: int
     """The store revision after the transaction."""
-    results: tuple["PutResult | DeleteResult | GetResult | RangeResult | TxnResult", ...]
+    results: tuple[PutResult | DeleteResult | GetResult | RangeResult | TxnResult, ...]
     """The result of each operation that ran, in order."""
 
     def __bool__(self) -> bool:

@@ -39,6 +39,7 @@ from quorate.forks import call_in_forked_child
 from quorate.inputs.files import expand_path
 from quorate.inputs.values import merged
 from quorate.platforms import require_node_support
+lazy from quorate.cluster.security.tls import authority
 
 REMEDIES = {
     Capability.PROXY: "start a cluster in another directory with `quorate up --proxy --data DIR`",
@@ -100,7 +101,7 @@ class LocalCluster(Target):
         command: Callable[[Path], list[str]] | None = None,
         proxied: bool = False,
         etcd: bool = False,
-    ) -> "LocalCluster":
+    ) -> LocalCluster:
         """Creates the files of a new cluster and reserves its ports. No node is started.
 
         Args:
@@ -140,7 +141,7 @@ class LocalCluster(Target):
         return cluster
 
     @classmethod
-    def open(cls, directory: Path | str, *, attached: bool = True, command: Callable[[Path], list[str]] | None = None) -> "LocalCluster":
+    def open(cls, directory: Path | str, *, attached: bool = True, command: Callable[[Path], list[str]] | None = None) -> LocalCluster:
         """Opens an existing cluster, whether or not it is running.
 
         Args:
@@ -391,7 +392,7 @@ class LocalCluster(Target):
         """
         self._processes.kill(self._chosen(names))
 
-    def signal(self, name: str, number: "signal.Signals") -> None:
+    def signal(self, name: str, number: signal.Signals) -> None:
         """Sends a signal to a node.
 
         Args:
@@ -455,7 +456,7 @@ class LocalCluster(Target):
     def _log_name(self, name: str) -> str:
         return f"the log of {name} ({self.log_path(name)})"
 
-    def __enter__(self) -> "LocalCluster":
+    def __enter__(self) -> LocalCluster:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
@@ -465,8 +466,6 @@ class LocalCluster(Target):
 
 
 def _make_certificates(directory: Path, nodes: Iterable[str], users: list[str]) -> None:
-    from quorate.cluster.security.tls import authority  # Imported lazily, because the cryptography library is slow to import.
-
     authority.create(directory, nodes=dict.fromkeys(nodes, ("127.0.0.1", "localhost")), users=users)
 
 

@@ -37,7 +37,7 @@ of nodes, up to seven.
 ADMINISTRATOR = "admin"
 """The user name with which CLI commands authenticate to a local cluster that uses TLS."""
 
-Setting = str | int | float | bool | list[str] | Mapping[str, "Setting"]
+type Setting = str | int | float | bool | list[str] | Mapping[str, Setting]
 Settings = Mapping[str, Setting]
 """The settings of a node, nested as in its configuration file."""
 

@@ -65,7 +65,7 @@ class NodeProcesses:
         self._directory.make_private(record)
         return tuple(started)
 
-    def _spawn(self, record: ClusterRecord, name: str, environment: Mapping[str, str]) -> "subprocess.Popen[bytes]":
+    def _spawn(self, record: ClusterRecord, name: str, environment: Mapping[str, str]) -> subprocess.Popen[bytes]:
         directory = self._directory.node_path(name)
         directory.mkdir(parents=True, exist_ok=True)
         config = self._directory.config_path(name)

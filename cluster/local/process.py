@@ -125,7 +125,7 @@ def send(identity: Identity | None, number: signal.Signals) -> bool:
     return True
 
 
-def wait_for_exit(identity: Identity, child: "subprocess.Popen[bytes] | None", deadline: float) -> bool:
+def wait_for_exit(identity: Identity, child: subprocess.Popen[bytes] | None, deadline: float) -> bool:
     """Waits for a process to exit, and reaps it if it is a child. Returns False if the `monotonic()` deadline passes first."""
     ours = child if child is not None and child.pid == identity.pid else None
     while True:
@@ -136,7 +136,7 @@ def wait_for_exit(identity: Identity, child: "subprocess.Popen[bytes] | None", d
         sleep_blocking(POLL_S)
 
 
-def reap(child: "subprocess.Popen[bytes] | None") -> None:
+def reap(child: subprocess.Popen[bytes] | None) -> None:
     """Reaps a child process that has exited, if there is one, and closes its standard input."""
     if child is not None:
         child.wait()
@@ -144,7 +144,7 @@ def reap(child: "subprocess.Popen[bytes] | None") -> None:
             child.stdin.close()
 
 
-def leave_to_parent(child: "subprocess.Popen[bytes]") -> None:
+def leave_to_parent(child: subprocess.Popen[bytes]) -> None:
     """Closes a forked child's copy of the node's stdin pipe. An attached node exits only when no process holds that pipe open."""
     if child.stdin is not None:
         child.stdin.close()
@@ -157,7 +157,7 @@ def node_command(config: Path, *, attached: bool) -> list[str]:
     return [*command, "--until-stdin-closes"] if attached else command
 
 
-def spawn(command: list[str], *, log: Path, directory: Path, attached: bool, environment: Mapping[str, str]) -> "subprocess.Popen[bytes]":
+def spawn(command: list[str], *, log: Path, directory: Path, attached: bool, environment: Mapping[str, str]) -> subprocess.Popen[bytes]:
     """Starts a node in its own session, so that Ctrl-C in a terminal interrupts the parent process but not the node."""
     if log.exists() and log.stat().st_size > LOG_BYTES_MAX:
         log.replace(log.with_name(log.name + ".1"))

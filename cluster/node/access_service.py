@@ -4,15 +4,13 @@ Only administrators can read or write the group, regardless of the permissions t
 """
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
 
 from quorate.cluster.node.services import Service
 from quorate.cluster.replicated_log import ACCESS_GROUP
 from quorate.cluster.security.access.accounts import Accounts, describe
 from quorate.cluster.wire.permissions import ADMINISTRATOR, Permission, Verb, audited
-
-if TYPE_CHECKING:  # See quorate.cluster.node.services for the reason.
-    from quorate.cluster.replica.replica import Replica
+lazy from quorate.cluster.replica.replica import Replica
 
 
 class AccessService(Service):
@@ -25,8 +23,8 @@ class AccessService(Service):
     def machine(cls) -> Accounts:
         return Accounts()
 
-    def needs_to_propose(self, replica: "Replica", command: bytes) -> Iterable[Permission]:
+    def needs_to_propose(self, replica: Replica, command: bytes) -> Iterable[Permission]:
         return audited(describe(command), Verb.ADMINISTER)
 
-    def needs_to_query(self, replica: "Replica", query: bytes) -> Iterable[Permission]:
+    def needs_to_query(self, replica: Replica, query: bytes) -> Iterable[Permission]:
         return ADMINISTRATOR

@@ -16,6 +16,12 @@ from quorate.cluster.replicated_log import COMMAND_BYTES_MAX
 from quorate.protocols.core import TAGS, Configuration, Core, CoreFactory, Message, Recovered
 from quorate.protocols.engines import ENGINES
 from quorate.protocols.shared.options import LogOptions
+lazy from quorate.protocols.fastpaxos import FastPaxosOptions, fastpaxos
+lazy from quorate.protocols.kraft import KRaftOptions, kraft
+lazy from quorate.protocols.logship import LogshipOptions, logship
+lazy from quorate.protocols.multipaxos import MultiPaxosOptions, multipaxos
+lazy from quorate.protocols.raft import RaftOptions, raft
+lazy from quorate.protocols.zab import ZabOptions, zab
 
 ENVELOPED_BYTES_MAX = COMMAND_BYTES_MAX + 64
 """The maximum size of a command, including the header that identifies the client session."""
@@ -72,8 +78,6 @@ def _lease_options(config: NodeConfig) -> dict[str, Any]:
 
 
 def _raft(config: NodeConfig) -> tuple[CoreFactory, LogOptions]:
-    from quorate.protocols.raft import RaftOptions, raft
-
     shared = _lease_options(config)
     # Three heartbeats still fit in an election timeout, and they stay aligned with the heartbeats of busy groups.
     idle_ticks = shared["election_ticks"] // 3 // shared["heartbeat_ticks"] * shared["heartbeat_ticks"]
@@ -88,8 +92,6 @@ def _raft(config: NodeConfig) -> tuple[CoreFactory, LogOptions]:
 
 
 def _zab(config: NodeConfig) -> tuple[CoreFactory, LogOptions]:
-    from quorate.protocols.zab import ZabOptions, zab
-
     shared = _lease_options(config)
     return zab, ZabOptions(
         **shared,
@@ -103,8 +105,6 @@ def _zab(config: NodeConfig) -> tuple[CoreFactory, LogOptions]:
 
 
 def _kraft(config: NodeConfig) -> tuple[CoreFactory, LogOptions]:
-    from quorate.protocols.kraft import KRaftOptions, kraft
-
     shared = _lease_options(config)
     return kraft, KRaftOptions(
         **shared,
@@ -117,14 +117,10 @@ def _kraft(config: NodeConfig) -> tuple[CoreFactory, LogOptions]:
 
 
 def _multipaxos(config: NodeConfig) -> tuple[CoreFactory, LogOptions]:
-    from quorate.protocols.multipaxos import MultiPaxosOptions, multipaxos
-
     return multipaxos, MultiPaxosOptions(**_lease_options(config), starts_quickly=True)
 
 
 def _fastpaxos(config: NodeConfig) -> tuple[CoreFactory, LogOptions]:
-    from quorate.protocols.fastpaxos import FastPaxosOptions, fastpaxos
-
     shared = _lease_options(config)
     return fastpaxos, FastPaxosOptions(
         **shared,
@@ -138,8 +134,6 @@ def _fastpaxos(config: NodeConfig) -> tuple[CoreFactory, LogOptions]:
 
 
 def _logship(config: NodeConfig) -> tuple[CoreFactory, LogOptions]:
-    from quorate.protocols.logship import LogshipOptions, logship
-
     return logship, LogshipOptions(
         **_log_options(config),
         semisync=config.logship.mode == "semisync",

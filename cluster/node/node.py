@@ -36,6 +36,7 @@ from quorate.cluster.storage.storage_ids import descent_of
 from quorate.cluster.wire.draining import wait_while
 from quorate.cluster.wire.rpc import Method
 from quorate.protocols.core import Configuration, Recovered
+lazy from quorate.testkit.node_faults.fault_rpc import fault_injection
 
 HAND_OVER_S, DRAIN_SERVICES_S, DRAIN_CLIENTS_S = 3.0, 5.0, 1.5
 """The time limits of a graceful stop. The first is part of the second. The log must be closed in the rest of `STOP_WITHIN_S`."""
@@ -53,9 +54,6 @@ class Node(WiredNode):
         self.faulty_files: Files | None = None
         self._fault_methods: Mapping[str, Method] = {}
         if config.faults.files or config.faults.admin or self.fault_proxy:
-            # This is the only place where a node imports the test kit. The import rules in pyproject.toml allow it.
-            from quorate.testkit.node_faults.fault_rpc import fault_injection
-
             self.faulty_files, self._fault_methods = fault_injection(self)
 
     def identity(self) -> dict[str, object]:

@@ -5,7 +5,8 @@ import socket
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
-from typing import TYPE_CHECKING
+
+lazy from aiohttp.web import RouteDef
 
 from quorate import logs
 from quorate.clock import boot_ns
@@ -27,9 +28,6 @@ from quorate.cluster.wire.meters import RequestMeters
 from quorate.cluster.wire.rpc import UNEXPECTED_TLS, Method, ServerConnection, StreamFlusher, closing_frame
 from quorate.cluster.wire.tcp import Address, descriptor, hosts_to_listen_on, join_address, split_address
 from quorate.errors import BadRequest, Forbidden, Unavailable
-
-if TYPE_CHECKING:
-    from aiohttp.web import RouteDef
 
 CONNECTIONS_MAX = 10_000
 """The maximum number of connections to the client port and the ports of services together. It applies regardless of the open file limit,
@@ -163,7 +161,7 @@ class Ports:
     def _admin_server(self, health: Probe, ready: Probe, samples: Callable[[], Iterable[Sample]]) -> AdminServer:
         owners: dict[str, Service] = {}
 
-        def routes() -> "Iterator[RouteDef]":
+        def routes() -> Iterator[RouteDef]:
             for service in self._services:
                 for route in service.routes():
                     owner = "the node" if route.path in PATHS else owners.setdefault(route.path, service).name

@@ -10,9 +10,11 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from functools import cache
 from importlib.metadata import EntryPoint, entry_points
-from typing import TYPE_CHECKING, ClassVar, NamedTuple
+from typing import ClassVar, NamedTuple
 
 from pydantic import BaseModel, ConfigDict
+lazy from aiohttp.web import RouteDef
+lazy from typer import Typer
 
 from quorate.clock import Clock, unix_ms
 from quorate.cluster.http.samples import Sample
@@ -22,16 +24,11 @@ from quorate.cluster.wire.permissions import OPERATOR, Permission, Verb
 from quorate.cluster.wire.rpc import Caller, Method, ServerConnection
 from quorate.errors import BadRequest
 from quorate.protocols.core import StateMachine
-
-if TYPE_CHECKING:  # The `quorate` command imports this module, and these imports would more than double its startup time.
-    from aiohttp.web import RouteDef
-    from typer import Typer
-
-    from quorate.cluster.config.settings import NodeConfig
-    from quorate.cluster.peers.peers import PeerNetwork
-    from quorate.cluster.replica.replica import Replica
-    from quorate.cluster.security.access.control import AccessControl
-    from quorate.cluster.wire.budgets import Budgets
+lazy from quorate.cluster.config.settings import NodeConfig
+lazy from quorate.cluster.peers.peers import PeerNetwork
+lazy from quorate.cluster.replica.replica import Replica
+lazy from quorate.cluster.security.access.control import AccessControl
+lazy from quorate.cluster.wire.budgets import Budgets
 
 ENTRY_POINTS = "quorate.services"
 MACHINES = "quorate.machines"
@@ -76,11 +73,11 @@ class HostingNode(ABC):
 
     @property
     @abstractmethod
-    def replicas(self) -> "Iterable[Replica]":
+    def replicas(self) -> Iterable[Replica]:
         """The replicas of all groups that this node hosts. It is empty until the node has joined a cluster."""
 
     @abstractmethod
-    def replica(self, group: str) -> "Replica":
+    def replica(self, group: str) -> Replica:
         """Returns this node's replica of a group.
 
         Args:
@@ -117,7 +114,7 @@ class HostingNode(ABC):
         return False
 
     @property
-    def access(self) -> "AccessControl | None":
+    def access(self) -> AccessControl | None:
         """The node's access control, or None if `access.mode` is "open".
 
         The node applies it to RPC methods and HTTP routes. A service that opens a port must apply it to the requests on that port.
@@ -133,13 +130,13 @@ class HostingNode(ABC):
         """
         return False
 
-    budgets: "Budgets"
+    budgets: Budgets
     """The time and the memory that the clients of all ports share.
 
     :meta private:
     """
 
-    peers: "PeerNetwork"
+    peers: PeerNetwork
     """The connections to the other nodes.
 
     :meta private:
@@ -160,12 +157,12 @@ class HostingNode(ABC):
         """Returns True if the node has caught up with the leader of a group that it hosts."""
         return True
 
-    def facts(self) -> "Iterable[StatusLine]":
+    def facts(self) -> Iterable[StatusLine]:
         """Returns the dashboard status lines of the node and all its services."""
         return ()
 
     @abstractmethod
-    def start(self, work: Coroutine[object, object, None]) -> "asyncio.Task[None]":
+    def start(self, work: Coroutine[object, object, None]) -> asyncio.Task[None]:
         """Runs a coroutine in the background until it finishes or the node stops.
 
         An exception from the coroutine is logged, and does not stop the node.
@@ -288,7 +285,7 @@ class Service:
         return None
 
     @classmethod
-    def add_commands(cls, app: "Typer") -> None:
+    def add_commands(cls, app: Typer) -> None:
         """Adds subcommands to the `quorate` command.
 
         Args:
@@ -336,7 +333,7 @@ class Service:
         The node calls it after it has transferred leadership, and then closes the port. It is cancelled 5 s after the start of the stop.
         """
 
-    def on_hosted(self, replica: "Replica") -> None:
+    def on_hosted(self, replica: Replica) -> None:
         """Is called once for each group when the node starts to host it, whichever state machine the group has.
 
         Args:
@@ -350,7 +347,7 @@ class Service:
         """
         return {}
 
-    def routes(self) -> "Iterable[RouteDef]":
+    def routes(self) -> Iterable[RouteDef]:
         """Returns the aiohttp routes that the service adds to the node's HTTP port.
 
         A `QuorateError` raised by a handler is returned to the client as JSON.
@@ -361,7 +358,7 @@ class Service:
         """Returns host names that the node's HTTP port accepts in addition to `http.hosts`."""
         return ()
 
-    async def trim_history(self, replica: "Replica", keep_bytes: int) -> None:
+    async def trim_history(self, replica: Replica, keep_bytes: int) -> None:
         """Proposes commands that reduce the `history_bytes` of a group's state machine.
 
         The node calls this method on the group's leader to enforce the storage quota. Calls for the same group never overlap. The method is
@@ -395,7 +392,7 @@ class Service:
         """
         return OPERATOR
 
-    def needs_to_propose(self, replica: "Replica", command: bytes) -> Iterable[Permission]:
+    def needs_to_propose(self, replica: Replica, command: bytes) -> Iterable[Permission]:
         """Returns the permissions required to propose a command. The default is read and write access to the entire group.
 
         This method is called on one node only, before the command is appended to the log.
@@ -419,7 +416,7 @@ class Service:
         """
         return None
 
-    def needs_to_query(self, replica: "Replica", query: bytes) -> Iterable[Permission]:
+    def needs_to_query(self, replica: Replica, query: bytes) -> Iterable[Permission]:
         """Returns the permissions required to run a query. The default is read access to the entire group.
 
         Args:
@@ -429,7 +426,7 @@ class Service:
         return (Permission(Verb.READ, replica.group),)
 
     @staticmethod
-    def restricted(replica: "Replica", query: bytes, caller: Caller) -> bytes | Callable[[], bytes]:
+    def restricted(replica: Replica, query: bytes, caller: Caller) -> bytes | Callable[[], bytes]:
         """Restricts a query to the keys that the caller is allowed to read.
 
         Args:
@@ -453,7 +450,7 @@ class Service:
         """
         return result
 
-    def claim(self, replica: "Replica", command: bytes, owner: bytes) -> bytes | None:
+    def claim(self, replica: Replica, command: bytes, owner: bytes) -> bytes | None:
         """Rewrites a command that creates a resource, such as a lease, so that the calling user becomes the resource's owner.
 
         Args:
@@ -481,7 +478,7 @@ class Service:
         """Returns the lines that only this node knows. They are part of its status, so that the dashboard of every node shows them."""
         return ()
 
-    def status(self, replica: "Replica") -> Mapping[str, object]:
+    def status(self, replica: Replica) -> Mapping[str, object]:
         """Returns additional fields for a group's status. The values must be built-in types such as strings, numbers and lists.
 
         Args:
@@ -489,7 +486,7 @@ class Service:
         """
         return {}
 
-    async def lead(self, replica: "Replica") -> None:
+    async def lead(self, replica: Replica) -> None:
         """Performs the service's leader-only work for a group.
 
         This method is called for each group that this node leads, once all previously committed entries have been applied locally. The call
@@ -512,7 +509,7 @@ def settings_of_services() -> Mapping[str, type[BaseModel]]:
     return {name: service.Settings for name, service in installed_services().items()}
 
 
-def settings_of(service: type[Service], config: "NodeConfig") -> BaseModel:
+def settings_of(service: type[Service], config: NodeConfig) -> BaseModel:
     """Returns the section of a node's configuration that belongs to a service, or the service's defaults."""
     return getattr(config.services, service.name, None) or service.Settings()
 
@@ -522,7 +519,7 @@ def listen_setting(service: str) -> str:
     return f"services.{service}.listen"
 
 
-def listeners_of_services(config: "NodeConfig") -> dict[str, str]:
+def listeners_of_services(config: NodeConfig) -> dict[str, str]:
     """Returns the addresses that the services of a node listen on, keyed by setting name."""
     addresses = {listen_setting(name): kind.listen_address(settings_of(kind, config)) for name, kind in installed_services().items()}
     return {setting: address for setting, address in addresses.items() if address}

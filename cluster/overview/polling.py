@@ -10,18 +10,17 @@ from dataclasses import replace
 from functools import partial
 from itertools import cycle, islice
 from statistics import mode
-from typing import TYPE_CHECKING
 
 from quorate.clock import monotonic, sleep_blocking
 from quorate.cluster.local.directory import PROCESS_SUFFIX, ClusterRecord, Directory, process_state
 from quorate.cluster.overview.view import NodeView, View
 from quorate.cluster.targets.records import Process
 from quorate.errors import BadRequest, Forbidden, QuorateError
-
-if TYPE_CHECKING:
-    from quorate.cluster.client.status import MemberStatus
-    from quorate.cluster.security.tls.credentials import Credentials
-    from quorate.cluster.targets import Target
+lazy from quorate.cluster.client.faults import FAULTS_METHOD, NODE, PROXY_TIMEOUT_S, ActiveFault, NodeFaultReport
+lazy from quorate.cluster.client.probe import call
+lazy from quorate.cluster.client.status import MemberStatus, decode, decode_status
+lazy from quorate.cluster.security.tls.credentials import Credentials
+lazy from quorate.cluster.targets import Target
 
 STATUS_TIMEOUT_S = 1.0
 """The timeout of the status request to each node. All nodes are queried concurrently."""
@@ -33,7 +32,7 @@ WRONG_NODE = "address leads to another node"
 WRONG_CLUSTER = "address leads to another cluster"
 
 
-def view_endpoints(endpoints: Sequence[str], credentials: "Credentials | None" = None) -> View:
+def view_endpoints(endpoints: Sequence[str], credentials: Credentials | None = None) -> View:
     """Returns a `View` built by querying the nodes at `endpoints`, and then any other members that those nodes report.
 
     Nodes are identified by name. From here, the address that a member advertises may lead nowhere, or to a different node. The view shows
@@ -72,7 +71,7 @@ def view_endpoints(endpoints: Sequence[str], credentials: "Credentials | None" =
     return View(sorted([*strangers, *_with_relayed([*nodes.values()], missing, credentials)], key=lambda view: view.name), is_local=False)
 
 
-def _with_relayed(views: list[NodeView], missing: Sequence[str], credentials: "Credentials | None") -> list[NodeView]:
+def _with_relayed(views: list[NodeView], missing: Sequence[str], credentials: Credentials | None) -> list[NodeView]:
     """Queries the `missing` members through the nodes that have responded, preferably those with a working link to them."""
     relays = [view for view in views if view.reported]
     attempts: list[tuple[str, str]] = []
@@ -84,18 +83,14 @@ def _with_relayed(views: list[NodeView], missing: Sequence[str], credentials: "C
     return [replace(found[view.name], client=view.client, is_relayed=True) if view.name in found else view for view in views]
 
 
-def _members_at(address: str, members: "Collection[MemberStatus]") -> list[str]:
+def _members_at(address: str, members: Collection[MemberStatus]) -> list[str]:
     """Returns the members that advertise an address, or else the only member that is on the address's host."""
     host = address.rpartition(":")[0]
     on_host = [member.name for member in members if host in (member.name, member.peer_address.rpartition(":")[0])]
     return [member.name for member in members if member.client_address == address] or (on_host if len(on_host) == 1 < len(members) else [])
 
 
-def _query_node(credentials: "Credentials | None", address: str, relayed_to: str = "") -> NodeView:
-    from quorate.cluster.client.faults import FAULTS_METHOD, PROXY_TIMEOUT_S, NodeFaultReport
-    from quorate.cluster.client.probe import call
-    from quorate.cluster.client.status import decode, decode_status
-
+def _query_node(credentials: Credentials | None, address: str, relayed_to: str = "") -> NodeView:
     ask = partial(call, address, credentials=credentials, relayed_to=relayed_to)
     try:
         reported = decode_status(ask("status", timeout_s=STATUS_TIMEOUT_S))
@@ -125,7 +120,7 @@ def summarize_error(message: str, address: str) -> str:
     return message.replace(address, "").strip(": ")
 
 
-def view_local(record: ClusterRecord, credentials: "Credentials | None" = None) -> View:
+def view_local(record: ClusterRecord, credentials: Credentials | None = None) -> View:
     """Queries the nodes of a local cluster and inspects their processes. A node that was removed from the cluster is included until its
     process exits.
     """
@@ -140,10 +135,8 @@ def view_local(record: ClusterRecord, credentials: "Credentials | None" = None) 
     return view
 
 
-def view_directory(directory: Directory, credentials: "Credentials | None" = None) -> View:
+def view_directory(directory: Directory, credentials: Credentials | None = None) -> View:
     """Like `view_local`, and adds the injected faults that the directory records."""
-    from quorate.cluster.client.faults import NODE, ActiveFault
-
     view, faults = view_local(directory.read(), credentials), []
     halted = {node.name for node in view.nodes if node.problem in ("down", "paused")}
     for path in directory.fault_paths():
@@ -153,12 +146,12 @@ def view_directory(directory: Directory, credentials: "Credentials | None" = Non
     return replace(view, recorded_faults=tuple(faults))
 
 
-def view_target(target: "Target") -> View:
+def view_target(target: Target) -> View:
     """Queries the nodes of a target that can see their processes."""
     return View(_view_processes(target.addresses, target.process, target.credentials), is_local=True, is_proxy_down=target.is_proxy_down)
 
 
-def _view_processes(addresses: Mapping[str, str], process: Callable[[str], Process], credentials: "Credentials") -> list[NodeView]:
+def _view_processes(addresses: Mapping[str, str], process: Callable[[str], Process], credentials: Credentials) -> list[NodeView]:
     with ThreadPoolExecutor(max_workers=max(1, len(addresses))) as pool:
         views = list(pool.map(partial(_query_node, credentials), addresses.values()))
     for view, name in zip(views, addresses):

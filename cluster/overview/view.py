@@ -5,20 +5,22 @@ reports itself as leader in the highest term.
 """
 
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
 
 from quorate.cluster.client.tolerance import Link, broken_links, is_stalled
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.errors import QuorateError
-
-if TYPE_CHECKING:
-    from quorate.cluster.client.faults import ActiveFault, FaultReport, NodeFaultReport
-    from quorate.cluster.client.status import GroupStatus, MemberStatus, NodeStatus
+lazy from quorate.cluster.client.faults import KINDS, LINK, ActiveFault, FaultReport, NodeFaultReport
+lazy from quorate.cluster.client.status import GroupStatus, MemberStatus, NodeStatus
 
 LAG_MAX = 1_000
 """The maximum lag, in entries, at which a voter counts as caught up. The limit is used only if a voter does not report whether it has
 caught up.
 """
+
+# A dataclass would resolve the lazy imports, but it leaves aliases alone.
+type _Status = NodeStatus
+type _FaultReport = NodeFaultReport
+type _Fault = ActiveFault
 
 
 @dataclass(slots=True)
@@ -27,18 +29,18 @@ class NodeView:
 
     name: str
     client: str
-    reported: "NodeStatus | None"
+    reported: _Status | None
     problem: str = ""
     """The reason why the node did not respond, such as "down", "paused" or "no answer"."""
     group_name: str = DEFAULT_GROUP
     """The name of the group that `group`, `role` and `leads` refer to."""
     refusal: QuorateError | None = None
-    faults: "NodeFaultReport | None" = None
+    faults: _FaultReport | None = None
     is_relayed: bool = False
     """True if the node could be queried only through another node."""
 
     @property
-    def group(self) -> "GroupStatus | None":
+    def group(self) -> GroupStatus | None:
         return self.reported.groups.get(self.group_name) if self.reported else None
 
     @property
@@ -63,10 +65,10 @@ class View:
     nodes: list[NodeView]
     is_local: bool
     is_proxy_down: bool = False
-    recorded_faults: "tuple[ActiveFault, ...]" = ()
+    recorded_faults: tuple[_Fault, ...] = ()
     """The injected faults that a local cluster's directory records."""
 
-    def of_group(self, group: str) -> "View":
+    def of_group(self, group: str) -> View:
         return replace(self, nodes=[replace(node, group_name=group) for node in self.nodes])
 
     @property
@@ -94,17 +96,13 @@ class View:
         return ", ".join(sorted({node.reported.engine for node in self.nodes if node.reported} - {""}))
 
     @property
-    def proxy_report(self) -> "NodeFaultReport | None":
+    def proxy_report(self) -> NodeFaultReport | None:
         """The report of a node that has reached the fault proxy. All nodes query the same proxy, so one is enough."""
-        from quorate.cluster.client.faults import LINK
-
         return next((node.faults for node in self.nodes if node.faults and LINK in node.faults.checked), None)
 
     @property
-    def faults(self) -> "FaultReport | None":
+    def faults(self) -> FaultReport | None:
         """The injected faults of the whole cluster, or None if no responding node is set up to report any."""
-        from quorate.cluster.client.faults import KINDS, LINK, FaultReport
-
         if not (reporting := [node for node in self.nodes if node.reported and node.reported.reports_faults]):
             return FaultReport(self.recorded_faults) if self.recorded_faults else None
         reports = [node.faults for node in reporting if node.faults]
@@ -123,7 +121,7 @@ class View:
         return max((node.group.commit for node in self.nodes if node.group), default=0)
 
     @property
-    def members(self) -> "dict[str, MemberStatus]":
+    def members(self) -> dict[str, MemberStatus]:
         """The members as reported by the leader. The mapping is empty if there is no leader."""
         leader = self.leader
         return {member.name: member for member in leader.group.members} if leader and leader.group else {}
@@ -185,7 +183,7 @@ class View:
         voters = {node.name: node.group for node in self.participating if node.group and members and members[node.name].voter}
         return [name for name, own in voters.items() if name in unlinked or (members[name].active is False and own.leader != leader.name)]
 
-    def _copies(self, group: str) -> "list[GroupStatus]":
+    def _copies(self, group: str) -> list[GroupStatus]:
         return [node.reported.groups[group] for node in self.nodes if node.reported and group in node.reported.groups]
 
     def _has_leader_of(self, group: str, node: str) -> bool:

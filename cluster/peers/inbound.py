@@ -35,7 +35,7 @@ class Receiver(Protocol):
 
     identity: PeerIdentity
     clone_detector: CloneDetector | None
-    inbound: dict["PeerInbound", None]
+    inbound: dict[PeerInbound, None]
     corrupt_count: int
     unrecognized_count: int
     refusal: Callable[[int], str]
@@ -54,7 +54,7 @@ class Receiver(Protocol):
 
     def probe_links(self) -> None: ...
     def on_refused(self, peer: NodeId, reason: str) -> None: ...
-    def on_inbound_closed(self, connection: "PeerInbound") -> None: ...
+    def on_inbound_closed(self, connection: PeerInbound) -> None: ...
 
 
 class PeerInbound(Stream):
@@ -222,7 +222,7 @@ class PeerInbound(Stream):
     def is_rival_of(self, newcomer: Hello) -> bool:
         return self.hello is not None and self.is_open and are_rivals(self.hello, newcomer)
 
-    async def _challenge(self, rival: "PeerInbound", clone_detector: CloneDetector, request_id: int, hello: Hello) -> None:
+    async def _challenge(self, rival: PeerInbound, clone_detector: CloneDetector, request_id: int, hello: Hello) -> None:
         """Admits this connection in the place of a dead one, or refuses it as a clone (rivals.py)."""
         try:
             if not await rival._pings.is_alive(rival):

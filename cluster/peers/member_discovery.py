@@ -8,7 +8,10 @@ so all nodes that find the same members assign the same IDs.
 import asyncio
 import os
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
+
+lazy from dns.asyncresolver import Resolver
+lazy from dns.exception import DNSException
 
 from quorate.cluster.config.address_checks import addresses_of, destination_problems
 from quorate.cluster.config.setting_values import load_values, read_toml
@@ -20,9 +23,6 @@ from quorate.cluster.peers.peers import PeerNetwork
 from quorate.cluster.wire.tcp import LOOKUP_S_MAX, Address, Resolve, join_address, split_address
 from quorate.errors import QuorateError
 from quorate.protocols.core import NUMBER_MAX, NodeId
-
-if TYPE_CHECKING:
-    from dns.asyncresolver import Resolver
 
 REDISCOVERY_INTERVAL_S = 2.0
 """The interval at which a member repeats discovery while it cannot reach all other members."""
@@ -68,8 +68,6 @@ class MemberDiscovery:
                 network.set_listed({name: member.peer for name, member in (await self.find()).members.items()})
 
     async def _from_dns(self, service: str) -> DiscoveryResult:
-        from dns.exception import DNSException  # Imported lazily, so that a node without `discover` starts faster.
-
         try:
             resolver = self._resolver()
             records = await resolver.resolve(service, "SRV", search=True)
@@ -91,9 +89,7 @@ class MemberDiscovery:
         }
         return DiscoveryResult(members, "; ".join(problems))
 
-    def _resolver(self) -> "Resolver":
-        from dns.asyncresolver import Resolver
-
+    def _resolver(self) -> Resolver:
         resolver = Resolver(configure=self._config.server is None)
         resolver.lifetime = LOOKUP_S_MAX
         if self._config.server is not None:
@@ -101,11 +97,10 @@ class MemberDiscovery:
             resolver.nameservers = [host]
         return resolver
 
-    async def _query(self, resolver: "Resolver", host: str, port: int) -> Welcome | str:
+    async def _query(self, resolver: Resolver, host: str, port: int) -> Welcome | str:
         """Returns the `Welcome` message of the node at this address. If the handshake fails, returns a string that describes
         the failure.
         """
-        from dns.exception import DNSException
 
         async def by_server(host: str, port: int) -> list[Address]:
             return [address for found in (await resolver.resolve_name(host)).addresses() for address in await self._resolve(found, port)]

@@ -70,7 +70,7 @@ _LOOPBACK_HOSTS = {"0.0.0.0": "127.0.0.1", "::": "::1"}
 class PeerLink:
     """The outbound link to one peer. It reconnects automatically, and drops messages that it cannot send."""
 
-    def __init__(self, network: "PeerNetwork", peer: NodeId, addresses: list[str]) -> None:
+    def __init__(self, network: PeerNetwork, peer: NodeId, addresses: list[str]) -> None:
         self._network = network
         self._queue_max = network.link_queue_max
         self.peer = peer

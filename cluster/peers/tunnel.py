@@ -16,7 +16,7 @@ class Tunnel(Stream):
         self._pending: dict[int, asyncio.Future[object]] = {}
         self._last_id = 0
 
-    def call(self, method: str, params: tuple[object, ...]) -> "asyncio.Future[object]":
+    def call(self, method: str, params: tuple[object, ...]) -> asyncio.Future[object]:
         if not self.is_open:
             raise Unavailable(self.closed_because or "the tunnel is closed")
         self._last_id += 1

@@ -162,7 +162,7 @@ class Applier:
         self._steps = None
         self._between_entries.set()
 
-    def capture[T](self, index: int, read: Callable[[], T]) -> "asyncio.Future[T] | None":
+    def capture[T](self, index: int, read: Callable[[], T]) -> asyncio.Future[T] | None:
         """Calls `read` when the state is exactly that of `index`, and returns its future result, or None if that moment has passed.
 
         The caller must cancel the future after a timeout, because a snapshot can skip the index.
@@ -294,7 +294,7 @@ class Applier:
             self._released.set()
             self._wake()
 
-    def paused(self) -> "_Pause":
+    def paused(self) -> _Pause:
         """Stops applying entries for the duration of the `async with` block. Committed entries and reads are queued in the meantime."""
         return _Pause(self)
 

@@ -127,7 +127,7 @@ class DataDirectory:
         files: Files | None = None,
         rng: Random | None = None,
         unix_ms: int = 0,
-    ) -> "DataDirectory":
+    ) -> DataDirectory:
         """Creates or opens the directory and starts a new incarnation. Raises StorageError if the directory cannot be used.
 
         `rng` generates the storage id, which must be unique. The default generator uses the system's randomness, and only simulations
@@ -148,7 +148,7 @@ class DataDirectory:
         return directory
 
     @staticmethod
-    def examine(path: str | os.PathLike[str], files: Files) -> tuple["DataDirectory", Identity]:
+    def examine(path: str | os.PathLike[str], files: Files) -> tuple[DataDirectory, Identity]:
         """Opens the data directory of a stopped node without incrementing its incarnation. Returns a pair: the directory and its
         `Identity`.
 
@@ -171,7 +171,7 @@ class DataDirectory:
             raise
 
     @staticmethod
-    def salvage(path: str, files: Files) -> tuple["DataDirectory", Identity | None, list[StorageError]]:
+    def salvage(path: str, files: Files) -> tuple[DataDirectory, Identity | None, list[StorageError]]:
         """Reads the small files that are valid. Returns the unlocked directory, its identity if known, and what is wrong with it."""
         directory, identity = DataDirectory(path, files, SystemRandom(), lambda: None), None
         errors: list[StorageError] = []
@@ -197,7 +197,7 @@ class DataDirectory:
         return directory, identity, errors
 
     @staticmethod
-    def prepare(path: str | os.PathLike[str], files: Files | None = None, rng: Random | None = None) -> "DataDirectory":
+    def prepare(path: str | os.PathLike[str], files: Files | None = None, rng: Random | None = None) -> DataDirectory:
         """Opens an empty directory so that `record_restored` can be called on it. Raises `WrongDirectory` if the directory is not empty."""
         files, where = files or RealFiles(), os.path.abspath(path)
         make_directory(files, where)
@@ -210,7 +210,7 @@ class DataDirectory:
         files.make_private(where, ENTRIES)
         return DataDirectory(where, files, rng or SystemRandom(), lock_directory(files, where))
 
-    def __enter__(self) -> "DataDirectory":
+    def __enter__(self) -> DataDirectory:
         return self
 
     def __exit__(self, *exception: object) -> None:
@@ -379,7 +379,7 @@ class DataDirectory:
     def _quarantine(self, reason: str, **fields: str) -> None:
         self.metadata.write("quarantine.json", QuarantineOrder(reason, self.cluster_id, self.storage, **fields)._asdict())
 
-    def stand_in(self) -> "DataDirectory":
+    def stand_in(self) -> DataDirectory:
         """Returns the empty directory in memory on which a suspended node runs. It has an unused successor id, and the peers' marks."""
         other = DataDirectory(self.path, MemoryFiles(), self._rng, lambda: None)
         other.storage, other.suspension, other.repair_reason = successor_of(self.storage, self._rng), self.suspension, self.repair_reason

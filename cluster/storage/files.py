@@ -101,7 +101,7 @@ class Files(ABC):
         """Returns the attributes of the file that the path currently leads to, or None if they are unknown."""
 
     @abstractmethod
-    def list(self, directory: str) -> "list[str]":
+    def list(self, directory: str) -> list[str]:
         """Returns the sorted names in a directory."""
 
     @abstractmethod
@@ -307,7 +307,7 @@ class RealFiles(Files):
         found = os.stat(path)
         return Stamp((found.st_dev, found.st_ino), found.st_size, found.st_mtime_ns)
 
-    def list(self, directory: str) -> "list[str]":
+    def list(self, directory: str) -> list[str]:
         return sorted(os.listdir(directory))
 
     def make_directory(self, path: str) -> None:

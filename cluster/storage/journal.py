@@ -49,14 +49,14 @@ class JournalOptions:
     segment_bytes: int = SEGMENT_BYTES
     segments_max: int = SEGMENTS_MAX
     threads: bool = True
-    on_put: Callable[["WriteAheadLog"], None] | None = None
+    on_put: Callable[[WriteAheadLog], None] | None = None
     """Called when a write is queued, so that the owner of a journal without threads knows when to call `WriteAheadLog.step`."""
 
 
 class GroupLog:
     """The `Storage` implementation for one group. All methods must be called from the event loop's thread."""
 
-    def __init__(self, journal: "WriteAheadLog", name: str, fold: Fold) -> None:
+    def __init__(self, journal: WriteAheadLog, name: str, fold: Fold) -> None:
         self.name = name
         self._journal = journal
         self._bytes_name = name.encode()
@@ -201,7 +201,7 @@ class WriteAheadLog:
         options: JournalOptions | None = None,
         rng: Random | None = None,
         before_first_write: Callable[[], None] | None = None,
-    ) -> "WriteAheadLog":
+    ) -> WriteAheadLog:
         """Recovers the log in `directory`. If `fresh` is True, a missing log is created instead of being reported as damage.
 
         `reached_sequence` is a batch that the log is known to have reached. Only segments before that batch can be ignored as leftovers.

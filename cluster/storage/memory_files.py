@@ -73,7 +73,7 @@ class MemoryFiles(Files):
         size = self.open(path).size()
         return Stamp((0, self._inodes.get(path, 0)), size, 0)
 
-    def list(self, directory: str) -> "list[str]":
+    def list(self, directory: str) -> list[str]:
         return sorted(os.path.basename(path) for path in (*self._files, *self._directories) if os.path.dirname(path) == directory != path)
 
     def make_directory(self, path: str) -> None:

@@ -32,7 +32,7 @@ class QuarantineOrder(NamedTuple):
     """The name of the directory in damaged/ that receives the files. Earlier releases use the generation of the successor."""
 
     @staticmethod
-    def decode(fields: Mapping[str, object]) -> "QuarantineOrder":
+    def decode(fields: Mapping[str, object]) -> QuarantineOrder:
         return QuarantineOrder(*(str(fields.get(name, "")) for name in QuarantineOrder._fields))
 
     def applies_to(self, storage: str) -> bool:

@@ -56,7 +56,7 @@ class SegmentHeader(NamedTuple):
         return (head + CHECKSUM.pack(crc32(head))).ljust(HEADER_BYTES, b"\0")
 
     @staticmethod
-    def decode(data: bytes, path: str) -> "SegmentHeader":
+    def decode(data: bytes, path: str) -> SegmentHeader:
         if len(data) < HEADER_BYTES:
             raise DamagedLog(path, 0, f"the file has only {len(data)} bytes, which is too short for a segment header")
         magic, version, size, salt, number, first, seed = HEADER.unpack_from(data)

@@ -80,7 +80,7 @@ class SnapshotStore:
         make_directory(self.files, self.directory)
         self._clean()
 
-    def list(self) -> "list[Snapshot]":
+    def list(self) -> list[Snapshot]:
         """Returns the existing snapshots, oldest first.
 
         Files with a corrupt manifest or trailer are skipped here. Such damage is reported when `read` is called for the snapshot.
@@ -101,12 +101,12 @@ class SnapshotStore:
                 file.close()
         return sorted(found, key=lambda snapshot: (snapshot.index, snapshot.term))
 
-    def create(self, index: int, term: int, configuration: Configuration) -> "SnapshotWriter":
+    def create(self, index: int, term: int, configuration: Configuration) -> SnapshotWriter:
         """Starts writing a local snapshot of the state at `index`."""
         identity = f"{index:x}-{term:x}-{self._rng.getrandbits(32):08x}"
         return SnapshotWriter(self, Snapshot(identity, index, term, configuration))
 
-    def receive(self, snapshot: Snapshot) -> "SnapshotReceiver":
+    def receive(self, snapshot: Snapshot) -> SnapshotReceiver:
         """Starts receiving a peer's snapshot, or resumes an earlier transfer of the same snapshot."""
         path = self._path(snapshot.id, RECEIVING)
         for name in self.files.list(self.directory):
@@ -247,7 +247,7 @@ class SnapshotWriter:
         self._early = BackgroundSync(self._file, store.in_background)
         self._finished = False
 
-    def __enter__(self) -> "SnapshotWriter":
+    def __enter__(self) -> SnapshotWriter:
         return self
 
     def __exit__(self, *exception: object) -> None:

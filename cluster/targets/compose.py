@@ -277,7 +277,7 @@ class ComposeCluster(Target):
         node = self._current(self._nodes[name])
         return None if node.process.is_alive else SIGNALLED - node.exit_code if node.exit_code > SIGNALLED else node.exit_code
 
-    def _beside(self, name: str, script: str, log: Path, *, has_network: bool = False) -> "AbstractContextManager[subprocess.Popen[bytes]]":
+    def _beside(self, name: str, script: str, log: Path, *, has_network: bool = False) -> AbstractContextManager[subprocess.Popen[bytes]]:
         """Runs a shell script in a temporary container that has the volumes of a node, and its data directory in `QUORATE_DATA`."""
         node = self._nodes[name]
         network = node.network if has_network else "none"

@@ -158,13 +158,13 @@ def volumes(project: str) -> dict[str, str]:
     return dict(line.split(" ", 1) for line in listed.splitlines())
 
 
-def run_like(container: Container, script: str, stdin: IO[bytes], *options: str, what: str) -> "subprocess.CompletedProcess[str]":
+def run_like(container: Container, script: str, stdin: IO[bytes], *options: str, what: str) -> subprocess.CompletedProcess[str]:
     """Runs a shell script in a temporary container that has the image and the variables of `container`, and no network."""
     return _run(_like(container, script, "--network=none", *options), stdin=stdin, timeout_s=None, what=what)
 
 
 @contextmanager
-def running_like(container: Container, script: str, log: Path, *options: str) -> Iterator["subprocess.Popen[bytes]"]:
+def running_like(container: Container, script: str, log: Path, *options: str) -> Iterator[subprocess.Popen[bytes]]:
     """Starts a script like `run_like`, with its output in `log`. The block ends by closing the script's standard input and waiting for it.
 
     The input also closes if this process is killed, so a script that then exits is never left behind.
@@ -206,7 +206,7 @@ def _run(
     stdin: IO[bytes] | int = subprocess.DEVNULL,
     timeout_s: float | None = COMMAND_S,
     what: str = "",
-) -> "subprocess.CompletedProcess[str]":
+) -> subprocess.CompletedProcess[str]:
     try:
         with waiting_for(what or f"`{shlex.join(command)}`"):
             return subprocess.run(

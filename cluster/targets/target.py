@@ -207,7 +207,7 @@ class Target(ABC):
         """Kills nodes with SIGKILL and waits for them to exit."""
         raise self.refusal(Capability.PROCESSES, "killing a node")
 
-    def signal(self, name: str, number: "signal.Signals") -> None:
+    def signal(self, name: str, number: signal.Signals) -> None:
         """Sends a signal to a node. Raises `LocalError` if the node is not running."""
         raise self.refusal(Capability.PROCESSES, "sending a signal")
 

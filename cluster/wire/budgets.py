@@ -44,7 +44,7 @@ class Budget:
             self._is_waking = True
             self.scheduler.add(partial(self._wake, deque()), self)
 
-    def _wake(self, waiters: "deque[Account]") -> None:
+    def _wake(self, waiters: deque[Account]) -> None:
         """Wakes one waiter. The oldest and the newest alternate, so that nobody starves and nobody waits for all of a stalled crowd."""
         is_whole = not waiters
         if is_whole:

@@ -54,13 +54,13 @@ class Meter:
         self._timed_count = 0
         self._adapted_count = 0
 
-    def start(self) -> "Timing":
+    def start(self) -> Timing:
         """Starts timing the request that has just been counted."""
         weight, self._timed_count = self.count - self._timed_count, self.count
         self.next_timed_count = self.count + self._stride
         return Timing(self, self._now_ns(), weight)
 
-    def stop(self, timing: "Timing") -> None:
+    def stop(self, timing: Timing) -> None:
         elapsed_ns = self._now_ns() - timing.started_ns
         self.bucket_counts[bisect_left(LATENCY_NS_BOUNDS, elapsed_ns)] += timing.weight
         self.sum_ns += elapsed_ns * timing.weight

@@ -63,7 +63,7 @@ class ExtendedTypes(tuple[type, ...]):
 
     older: list[tuple[type, ...]]
 
-    def __new__(cls, first: tuple[type, ...], *added: type) -> "ExtendedTypes":
+    def __new__(cls, first: tuple[type, ...], *added: type) -> ExtendedTypes:
         types = super().__new__(cls, first + added)
         types.older = [first + added[:count] for count in range(len(added))]
         return types

@@ -48,7 +48,7 @@ class Permission(NamedTuple):
     """
 
     @staticmethod
-    def of_key(verb: Verb, group: str, key: bytes, *, owner: bytes = b"") -> "Permission":
+    def of_key(verb: Verb, group: str, key: bytes, *, owner: bytes = b"") -> Permission:
         """Returns a permission on a single key.
 
         Args:
@@ -86,7 +86,7 @@ class LeaseKeyPermission(Permission):
     keys: Collection[bytes] = ()
     """If there are any, they replace the range. They are examined only for a caller who does not own the lease."""
 
-    def of_each_key(self) -> Iterator["LeaseKeyPermission"]:
+    def of_each_key(self) -> Iterator[LeaseKeyPermission]:
         return (LeaseKeyPermission(self.verb, self.group, key, key + b"\0", self.owner) for key in self.keys)
 
 

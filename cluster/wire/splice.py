@@ -16,7 +16,7 @@ from quorate.cluster.wire.tcp import limit_unsent, set_keepalive
 class Splice:
     """Takes over the connections of two open streams, whose remote ends must be waiting. `on_ended` is called when both have closed."""
 
-    def __init__(self, one: Stream, other: Stream, budgets: Budgets, outbox: StreamFlusher, on_ended: Callable[["Splice"], None]) -> None:
+    def __init__(self, one: Stream, other: Stream, budgets: Budgets, outbox: StreamFlusher, on_ended: Callable[[Splice], None]) -> None:
         self._on_ended = on_ended
         self._ends = first, second = [_End(budgets, outbox, self._on_closed), _End(budgets, outbox, self._on_closed)]
         first.opposite, second.opposite = second, first
@@ -27,7 +27,7 @@ class Splice:
         for end in self._ends:
             end.abort(because)
 
-    def _on_closed(self, closed: "_End") -> None:
+    def _on_closed(self, closed: _End) -> None:
         self._ends.remove(closed)
         closed.opposite = None  # A node rarely runs the cyclic garbage collector.
         if self._ends:
@@ -39,7 +39,7 @@ class Splice:
 class _End(PacedStream):
     """One connection of a splice. It decodes nothing."""
 
-    def __init__(self, budgets: Budgets, outbox: StreamFlusher, on_closed: Callable[["_End"], None]) -> None:
+    def __init__(self, budgets: Budgets, outbox: StreamFlusher, on_closed: Callable[[_End], None]) -> None:
         super().__init__(budgets, 0, outbox)
         self.opposite: _End | None = None
         self._closed_callback = on_closed

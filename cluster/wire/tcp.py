@@ -99,7 +99,7 @@ class _Lookups:
         self._latest.clear()
         self._unfinished.clear()
 
-    def begin(self, host: str) -> "Future[list[Address]]":
+    def begin(self, host: str) -> Future[list[Address]]:
         """Starts a DNS lookup, or joins one that is already in progress. The returned future yields the addresses, each with port 0."""
         running, began_s = self._latest.get(host, (None, 0.0))
         if running is not None and monotonic() - began_s < LOOKUP_S_MAX:
@@ -117,12 +117,12 @@ class _Lookups:
             raise NotResolved(str(error)) from None
         return lookup
 
-    def _end(self, host: str, lookup: "Future[list[Address]]") -> None:
+    def _end(self, host: str, lookup: Future[list[Address]]) -> None:
         self._unfinished.discard(lookup)
         if self._latest.get(host, (None,))[0] is lookup:
             self._latest.pop(host, None)
 
-    def _look_up(self, host: str, lookup: "Future[list[Address]]") -> None:
+    def _look_up(self, host: str, lookup: Future[list[Address]]) -> None:
         try:
             found = cast(list[Address], socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM))
         except Exception as error:
@@ -197,11 +197,11 @@ async def connect_socket(addresses: Sequence[Address]) -> socket.socket:
 async def _first_attempt_to_end[T](attempt: Callable[[], Coroutine[object, object, T]], discard: Callable[[T], None]) -> T:
     """Starts an attempt every NEXT_ATTEMPT_S, and returns the outcome of the first one that ends. `discard` closes any other result."""
 
-    def on_abandoned(task: "asyncio.Task[T]") -> None:
+    def on_abandoned(task: asyncio.Task[T]) -> None:
         if not task.cancelled() and task.exception() is None:
             discard(task.result())
 
-    def abandon(task: "asyncio.Task[T]") -> None:
+    def abandon(task: asyncio.Task[T]) -> None:
         task.cancel()
         task.add_done_callback(on_abandoned)
 

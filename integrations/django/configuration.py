@@ -27,6 +27,7 @@ from quorate.transactions.application.outbox.publisher import Publish, Publisher
 from quorate.transactions.application.outbox.relay import RelaySettings
 from quorate.transactions.model.owners import check_service
 from quorate.transactions.model.resources import check_name
+lazy from quorate.testing.node import PrivateNode
 
 VENDORS = ("postgresql", "mysql", "sqlite")
 """The supported databases, by Django's name. Django's "mysql" includes MariaDB."""
@@ -109,8 +110,6 @@ class Configuration:
     def connect(self) -> Client:
         """Returns a new asyncio client of the cluster."""
         if self.has_private_node:
-            from quorate.testing.node import PrivateNode  # Only tests import the server.
-
             return PrivateNode()
         return UnconfiguredClient(NO_ENDPOINTS) if self._connect is None else self._connect()
 

@@ -30,6 +30,7 @@ from quorate.sync.backends import Backend
 from quorate.sync.bridge.runtime import current_runtime
 from quorate.sync.django_internals import is_testing
 from quorate.sync.sql.backend import closed_at_exit
+lazy from quorate.testing.application import submit, wait
 
 SQLITE_SUFFIX = ".locks"
 """The suffix of the file that holds the locks of a SQLite database. In the database itself, each write transaction would block them."""
@@ -131,8 +132,6 @@ class ProjectBackend(aio.Backend):
                 self._current = None
         for storage in used:
             if not storage.runtime.is_inherited:
-                from quorate.testing.application import submit, wait  # Only tests import it.
-
                 wait(submit(storage.discard()))
 
     def _check(self, wanted: LockRequest) -> None:

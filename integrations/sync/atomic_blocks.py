@@ -35,7 +35,7 @@ or threads, which the backend cannot see, so only a timeout can detect it.
 DEADLOCKED = "was given up, because its transaction was blocked while others waited for it, which is probably a deadlock"
 
 
-def atomic_transactions() -> list["_Transaction"]:
+def atomic_transactions() -> list[_Transaction]:
     """Returns the transactions of the calling thread's atomic blocks."""
     django: Any = sys.modules.get("django")
     connections = getattr(sys.modules.get("django.db"), "connections", None)
@@ -86,7 +86,7 @@ def tied_to_atomic_blocks[T](lock: AbstractAsyncContextManager[T]) -> AbstractAs
 class _Tie(LockKeeper):
     """Lets a transaction retain a lock if it has written since `write_mark`."""
 
-    def __init__(self, transaction: "_Transaction", write_mark: object) -> None:
+    def __init__(self, transaction: _Transaction, write_mark: object) -> None:
         self.transaction = transaction
         self._write_mark = write_mark
 
@@ -105,7 +105,7 @@ class _Tie(LockKeeper):
 class _WatchedLocks(RetainedLocks):
     """The locks that one transaction retains. It gives a lock up if the transaction is blocked while others wait for that lock."""
 
-    def __init__(self, transaction: "_Transaction") -> None:
+    def __init__(self, transaction: _Transaction) -> None:
         super().__init__()
         self.transaction = transaction
         self.runtime: Runtime

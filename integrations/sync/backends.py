@@ -4,7 +4,10 @@ from collections.abc import Callable
 from functools import partial
 from importlib.util import find_spec
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self, cast
+from typing import Any, Self, cast
+
+lazy import redis
+lazy import redis.asyncio
 
 from quorate.clock import Timing
 from quorate.errors import BadRequest
@@ -17,10 +20,8 @@ from quorate.sync.bridge.calls import run, run_on_loop, run_release
 from quorate.sync.bridge.runtime import ExitStage, current_runtime
 from quorate.sync.bridge.wrappers import Attribute, Event, Handle, Wrapper, blocking, documented_like, iterating, on_loop
 from quorate.sync.client import Client
-
-if TYPE_CHECKING:
-    import redis
-    import redis.asyncio
+lazy from quorate.primitives.backends.redis import backend
+lazy from quorate.primitives.backends.zookeeper import backend as zookeeper
 
 UNSUPPORTED_REDIS_SETTINGS = ("redis_connect_func", "ssl_validate_ocsp", "ssl_validate_ocsp_stapled")
 """The settings of a synchronous Redis client that an asyncio connection cannot honor. Ignoring them could weaken its security."""
@@ -134,9 +135,7 @@ class RedisBackend(_ServerBackend):
             `redis.Redis`. For Sentinel or Redis Cluster, pass a client from `redis.asyncio`, which needs no event loop until it connects.
     """
 
-    def __init__(self, redis: "redis.Redis | redis.asyncio.Redis | redis.asyncio.RedisCluster") -> None:
-        from quorate.primitives.backends.redis import backend
-
+    def __init__(self, redis: redis.Redis | redis.asyncio.Redis | redis.asyncio.RedisCluster) -> None:
         super().__init__(lambda: backend.RedisBackend(_asyncio_client(redis)))
 
 
@@ -144,9 +143,6 @@ def _asyncio_client(client: Any) -> Any:
     """Returns an asyncio Redis client with the settings of a synchronous one. An asyncio client is returned unchanged."""
     if find_spec("redis") is None:
         return client  # The asyncio backend explains how to install the package.
-    import redis
-    import redis.asyncio
-
     if isinstance(client, redis.asyncio.Redis | redis.asyncio.RedisCluster):
         return client
     if not isinstance(client, redis.Redis | redis.RedisCluster):
@@ -175,9 +171,7 @@ class ZooKeeperBackend(_ServerBackend):
     """A backend that stores locks, semaphores and elections in ZooKeeper. The arguments are those of `quorate.ZooKeeperBackend`."""
 
     def __init__(self, hosts: str, **options: object) -> None:
-        from quorate.primitives.backends.zookeeper import backend
-
-        super().__init__(lambda: backend.ZooKeeperBackend(hosts, **options))
+        super().__init__(lambda: zookeeper.ZooKeeperBackend(hosts, **options))
 
 
 def asyncio_backend(on: Client | Backend) -> aio.Backend:

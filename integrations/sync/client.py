@@ -21,6 +21,7 @@ from quorate.sync.bridge.calls import clean_up, run, run_on_loop
 from quorate.sync.bridge.runtime import ExitStage, current_runtime
 from quorate.sync.bridge.statements import HeldBlock
 from quorate.sync.bridge.wrappers import Attribute, Event, Handle, Wrapper, blocking, documented_like, iterate, iterating, on_loop
+lazy from quorate.cluster import embedded as server
 
 SCAN_BATCH_COUNT = 256
 """The number of keys that `scan` takes from the loop at a time. Switching threads for each key would take longer than reading the key."""
@@ -203,7 +204,7 @@ class Client(Wrapper[aio.Client]):
         ```
     """
 
-    def __init__(self, make: Callable[[], aio.Client], first: "Client | None" = None) -> None:
+    def __init__(self, make: Callable[[], aio.Client], first: Client | None = None) -> None:
         self._first = first
         """The client that owns the connections, if this client was created by `group`."""
         self._groups: dict[str, Client] = {}
@@ -245,7 +246,7 @@ class Client(Wrapper[aio.Client]):
         self._runtime.forget(self._inner)
 
     @documented_like(aio.Client.group)
-    def group(self, name: str) -> "Client":
+    def group(self, name: str) -> Client:
         first = self._first or self
         if name == first.group_name:
             return first
@@ -432,7 +433,5 @@ def embedded(data: str | PathLike[str], *, timeout: float = TIMEOUT_S, exactly_o
     Raises:
         DirectoryInUse: Another process is using the data directory.
     """
-    from quorate.cluster import embedded as server  # The server is imported only by programs that run it.
-
     inner = server.embedded(data, timeout=timeout, exactly_once=exactly_once, quota_mib=quota_mib)
     return Client(lambda: inner).start()  # A forked child keeps the parent's client, whose errors explain why it cannot be used.

@@ -5,7 +5,9 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING
+
+lazy import httpx
+lazy import requests.adapters
 
 from quorate.clock import Timing
 from quorate.primitives.backends import interface
@@ -25,10 +27,8 @@ from quorate.sync.client import Client
 from quorate.sync.gossip import Gossip
 from quorate.sync.http.routing import Router
 from quorate.sync.limiters import RateLimiter
-
-if TYPE_CHECKING:
-    import httpx
-    import requests.adapters
+lazy from quorate.sync.http.httpx_transport import ServiceTransport
+lazy from quorate.sync.http.requests_adapter import ServiceAdapter
 
 
 class Registration(BlockWrapper[registration.Registration, "Registration"]):
@@ -142,7 +142,7 @@ class ServiceClient(Wrapper[service.ServiceClient]):
 
         return run(partial(self._inner.call_held, attempt, idempotent=idempotent, key=key))
 
-    def httpx(self, transport: "httpx.BaseTransport | Callable[[], httpx.BaseTransport] | None" = None) -> "httpx.BaseTransport":
+    def httpx(self, transport: httpx.BaseTransport | Callable[[], httpx.BaseTransport] | None = None) -> httpx.BaseTransport:
         """Returns a transport for `httpx.Client(transport=...)`.
 
         The transport routes each request whose URL host is the service name to one of the service's instances. Threads can share it, and a
@@ -155,11 +155,9 @@ class ServiceClient(Wrapper[service.ServiceClient]):
         Raises:
             BadRequest: If `transport` is an asynchronous transport.
         """
-        from quorate.sync.http.httpx_transport import ServiceTransport
-
         return ServiceTransport(Router(self), transport)
 
-    def requests(self, *, pool_maxsize: int = 10) -> "requests.adapters.HTTPAdapter":
+    def requests(self, *, pool_maxsize: int = 10) -> requests.adapters.HTTPAdapter:
         """Returns an adapter for `requests.Session.mount`. It requires requests 2.32.3 or later.
 
         The adapter routes each request whose URL host is the service name to one of the service's instances, without using a proxy. A
@@ -175,8 +173,6 @@ class ServiceClient(Wrapper[service.ServiceClient]):
             invoice = http.get("http://billing/invoices/7")
             ```
         """
-        from quorate.sync.http.requests_adapter import ServiceAdapter
-
         return ServiceAdapter(Router(self), pool_maxsize)
 
 

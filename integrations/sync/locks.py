@@ -180,7 +180,7 @@ class Lock(BaseLock):
         )
 
     @staticmethod
-    def all(*names: str, on: Client | Backend, ttl: float = TTL_S, timeout: float | None = None) -> "AllLocks":
+    def all(*names: str, on: Client | Backend, ttl: float = TTL_S, timeout: float | None = None) -> AllLocks:
         """Returns a context manager and decorator that holds several locks. It acquires them in sorted order, which prevents deadlocks.
 
         The `with` statement returns the grants in the order of `names`. The arguments are those of `quorate.Lock.all`.

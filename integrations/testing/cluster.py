@@ -70,7 +70,7 @@ class InProcessCluster:
         ```
     """
 
-    _running: ClassVar["InProcessCluster | None"] = None
+    _running: ClassVar[InProcessCluster | None] = None
 
     def __init__(self, *, groups: Iterable[str] = ()) -> None:
         if isinstance(groups, str):

@@ -6,23 +6,20 @@ Invariant: the plugin imports neither the client nor the server, and changes not
 
 from collections.abc import Iterator
 from importlib import import_module
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
 from quorate import isolation
-
-if TYPE_CHECKING:
-    from quorate.testing.cluster import InProcessCluster
+lazy from quorate.testing.cluster import InProcessCluster
+lazy from quorate.testing.connections import connect_between_tests
 
 FIXTURE = "quorate_cluster"
 
 
 @pytest.fixture
-def quorate_cluster(request: pytest.FixtureRequest) -> Iterator["InProcessCluster"]:
+def quorate_cluster(request: pytest.FixtureRequest) -> Iterator[InProcessCluster]:
     """An empty Quorate cluster inside this process. Every Quorate client reaches it instead of its own endpoints."""
-    from quorate.testing.cluster import InProcessCluster
-
     with InProcessCluster(groups=getattr(request.cls, "quorate_groups", ())) as cluster:
         yield cluster
 
@@ -62,6 +59,4 @@ def _quorate_cluster_first(request: pytest.FixtureRequest) -> None:
 
 
 async def _connect_between_tests(network: Any, connection: Any) -> None:
-    from quorate.testing.connections import connect_between_tests
-
     await connect_between_tests(network, connection)

@@ -33,7 +33,7 @@ class MemoryLease:
 
     _has_reconnected = False
 
-    def __init__(self, store: "MemoryStore", id: int, ttl_ms: int) -> None:
+    def __init__(self, store: MemoryStore, id: int, ttl_ms: int) -> None:
         self.id = id
         self.lost = asyncio.Event()
         self._store = store
@@ -58,7 +58,7 @@ class MemoryLease:
 class ExpiringLease(MemoryLease):
     """A lease that is renewed by an event loop timer. If code blocks the event loop, the lease expires just as it would on a cluster."""
 
-    def __init__(self, store: "MemoryStore", id: int, ttl_ms: int) -> None:
+    def __init__(self, store: MemoryStore, id: int, ttl_ms: int) -> None:
         super().__init__(store, id, ttl_ms)
         self._loop = asyncio.get_running_loop()
         self._renew()
@@ -137,7 +137,7 @@ class MemoryStore:
         query = commands.range(start, end, prefix=prefix, limit=limit, revision=revision, keys_only=keys_only)
         return decoding.decode_range(self._machine.query(commands.encode(query)))
 
-    def watch(self, *, start: Text = "", end: Text = "", from_revision: int = 0, from_leader: bool = False) -> "MemoryWatch":
+    def watch(self, *, start: Text = "", end: Text = "", from_revision: int = 0, from_leader: bool = False) -> MemoryWatch:
         watch = MemoryWatch(self._hub, commands.to_bytes(start), commands.to_bytes(end), from_revision)
         self._run_jobs()
         return watch
@@ -161,7 +161,7 @@ class MemoryStore:
         immediately.
         """
 
-    def subscribe(self, method: str, *params: object, end: str) -> "MemorySubscription":
+    def subscribe(self, method: str, *params: object, end: str) -> MemorySubscription:
         _, lease = params
         assert method == SUBSCRIBE and isinstance(lease, int), (method, params)
         return MemorySubscription(self._tracker, lease)

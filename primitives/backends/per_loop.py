@@ -26,7 +26,7 @@ class PerLoop[T]:
         return self._values.pop(asyncio.get_running_loop(), None)
 
 
-def is_running(task: "asyncio.Task[None] | None") -> bool:
+def is_running(task: asyncio.Task[None] | None) -> bool:
     """Returns True if a background task is still running in the current event loop.
 
     The result is False after the task's client has been closed, and in a forked child process.

@@ -52,7 +52,7 @@ class PooledSession(Protocol):
 class _Slot[S: PooledSession]:
     """A pool entry, which holds either the session for one TTL or the pending attempt to open that session."""
 
-    opening: "asyncio.Task[None] | None" = None
+    opening: asyncio.Task[None] | None = None
     session: S | None = None
     error: Exception | None = None
     was_used: bool = True

@@ -273,7 +273,7 @@ class Balancer:
         with STATE_LOCK:
             return list(self._instances.values())
 
-    def pick(self, key: str | None = None, *, avoid: Collection[str] = ()) -> "BalancerPick":
+    def pick(self, key: str | None = None, *, avoid: Collection[str] = ()) -> BalancerPick:
         """Returns a context manager for one call. Entering it with `with` or `async with` chooses and returns an `Instance`.
 
         Args:

@@ -112,7 +112,7 @@ class Election:
         caveat = f", {self._backend.caveat}" if self._backend.caveat else ""
         return f"<Election {self._wanted.name} on {self._backend!r}{caveat}>"
 
-    def leading(self, function: LeaderFunction, *, on_error: OnError = "retry") -> "Candidacy":
+    def leading(self, function: LeaderFunction, *, on_error: OnError = "retry") -> Candidacy:
         """Returns a context manager that makes this process a candidate while the `async with` block runs.
 
         Args:
@@ -242,7 +242,7 @@ class Candidacy:
 
     __exit__ = NEEDS_ASYNC_WITH
 
-    async def __aenter__(self) -> "Candidacy":
+    async def __aenter__(self) -> Candidacy:
         if self._stream is not None:
             raise BadRequest("this candidacy is already in use; exit its block first, or call `leading` again")
         self._interruption, self._stream = BlockCancellation(), watch_stream()
@@ -275,7 +275,7 @@ class Candidacy:
         if tasks := self._stop_campaigning():
             await asyncio.wait(tasks)
 
-    def _stop_campaigning(self) -> "list[asyncio.Task[object]]":
+    def _stop_campaigning(self) -> list[asyncio.Task[object]]:
         self._stopped.set()
         for task in self._tasks.running:
             task.cancel()
@@ -289,7 +289,7 @@ class Candidacy:
             self._stopped = asyncio.Event()
             self._tasks.spawn(self._campaign(self._stopped, list(self._tasks.running))).add_done_callback(self._on_ended)
 
-    async def _campaign(self, stopped: asyncio.Event, earlier: "list[asyncio.Task[object]]") -> None:
+    async def _campaign(self, stopped: asyncio.Event, earlier: list[asyncio.Task[object]]) -> None:
         if earlier:
             await asyncio.wait(earlier)  # Two calls of the function must never overlap.
         earlier_failure = self._failure  # A thread can resume after a failure, because its block is not cancelled.
@@ -330,7 +330,7 @@ class Candidacy:
             "the leader function failed", name=self._election._wanted.name, reason=repr(error), action=action, exc_info=error
         )
 
-    def _on_ended(self, task: "asyncio.Task[object]") -> None:
+    def _on_ended(self, task: asyncio.Task[object]) -> None:
         if not task.cancelled() and (error := task.exception()) is not None:
             self._failure = error
         if not self._stopped.is_set() and not self._tasks.running:  # A server might never report the exception of the block.

@@ -11,15 +11,17 @@ and some joins, which read from the snapshot. Inside a SET statement, every read
 import re
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+lazy from django.db import connections, models
+lazy from sqlalchemy import Connection, Select, Table, and_, event, false, inspect, or_, select
+lazy from sqlalchemy.exc import DBAPIError
+lazy from sqlalchemy.orm import Session, scoped_session
 
 from quorate.enclosing import must_be_awaited
 from quorate.errors import BadRequest
 from quorate.inputs.arguments import check_instance
 from quorate.primitives.errors import LockLost
-
-if TYPE_CHECKING:
-    from sqlalchemy import Connection
 
 BATCH_ROWS_MAX = 250
 """The number of rows per statement. SQLite limits the depth of an expression to 1,000."""
@@ -105,8 +107,6 @@ def _wait_in_innodb(sql: str, parameters: object, run: Callable[[str, Any], Sequ
 
 class _DjangoRows:
     def __init__(self, rows: Any, column: str) -> None:
-        from django.db import connections, models
-
         self._rows = rows.select_for_update()  # This also routes the query to the database for writes.
         self._field = rows.model._meta.get_field(column)
         self._table: Any = models.QuerySet(self._field.model, using=self._rows.db)  # The column may be in the table of a parent model.
@@ -145,9 +145,6 @@ class _DjangoRows:
 
 class _SqlAlchemyRows:
     def __init__(self, rows: Any, column: str, on: Any) -> None:
-        from sqlalchemy import Connection, Select, Table, inspect
-        from sqlalchemy.orm import Session, scoped_session
-
         check_instance("rows", rows, Select, "a SQLAlchemy select or a Django QuerySet")
         check_instance("on", on, Connection | Session | scoped_session, "a synchronous SQLAlchemy session or connection")
         models = {each.get("entity") for each in rows.column_descriptions}
@@ -172,8 +169,6 @@ class _SqlAlchemyRows:
         self.is_postgresql = self._connection.dialect.name == "postgresql"
 
     def prepare(self) -> None:
-        from sqlalchemy import event, false
-
         if self.is_sqlite:  # It ignores FOR UPDATE, but any UPDATE locks the database.
             self._connection.execute(self._table.update().where(false()).values({self._fence: 0}))
         if not _is_in_transaction(self._connection):
@@ -189,8 +184,6 @@ class _SqlAlchemyRows:
 
     def store(self, keys: Sequence[Any], token: int) -> set[int]:
         """Writes the token, and returns the tokens that the rows have afterwards."""
-        from sqlalchemy import and_, inspect, or_, select
-
         table, connection = self._table, self._connection
         condition = or_(*(and_(*(part == value for part, value in zip(table.primary_key, key))) for key in keys))
         unchanged = {each: each for each in table.c if each.onupdate is not None}
@@ -201,7 +194,7 @@ class _SqlAlchemyRows:
         return set(connection.scalars(select(self._fence).where(condition).with_for_update()))
 
 
-def _wait_first(connection: "Connection", cursor: object, sql: str, parameters: object, context: Any, many: bool) -> None:
+def _wait_first(connection: Connection, cursor: object, sql: str, parameters: object, context: Any, many: bool) -> None:
     def run(statement: str, values: Any) -> Sequence[Any]:
         result = connection.exec_driver_sql(statement, values)
         return result.all() if result.returns_rows else []
@@ -210,10 +203,8 @@ def _wait_first(connection: "Connection", cursor: object, sql: str, parameters: 
         _wait_in_innodb(sql, parameters, run)
 
 
-def _is_in_transaction(connection: "Connection") -> bool:
+def _is_in_transaction(connection: Connection) -> bool:
     """Asks the database, because SQLAlchemy reports a transaction in autocommit mode too."""
-    from sqlalchemy.exc import DBAPIError
-
     if connection.dialect.name == "sqlite":
         driver: Any = connection.connection.driver_connection
         return bool(driver.in_transaction)

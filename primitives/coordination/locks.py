@@ -208,7 +208,7 @@ class BaseLock(BlockPolicy):
     def _for_function(self, function: Function) -> Policy:
         return named_by_arguments(self, [self._wanted.name], self._renamed, function)
 
-    def _renamed(self, name: str) -> "BaseLock":
+    def _renamed(self, name: str) -> BaseLock:
         return BaseLock(replace(self._wanted, name=name), self._backend, owner=self._owner, on_loss=self._on_loss)
 
     @must_be_awaited
@@ -381,7 +381,7 @@ class AllLocks(AsyncBlockFactory[tuple[Grant, ...]]):
     def _for_function(self, function: Function) -> Policy:
         return named_by_arguments(self, self._names, self._renamed, function)
 
-    def _renamed(self, *names: str) -> "AllLocks":
+    def _renamed(self, *names: str) -> AllLocks:
         return AllLocks(names, self._on, self._ttl, self._timeout)
 
     def _time_left(self, elapsed_s: float) -> float | None:

@@ -11,6 +11,8 @@ from contextlib import suppress
 from inspect import isawaitable
 from types import TracebackType
 
+lazy import aiohttp
+
 from quorate.clock import sleep, to_ms
 from quorate.cluster.client import Client
 from quorate.cluster.client.scheduling import backoff_ms
@@ -123,7 +125,7 @@ class Registration:
 
     __exit__ = NEEDS_ASYNC_WITH
 
-    async def __aenter__(self) -> "Registration":
+    async def __aenter__(self) -> Registration:
         """Registers the instance. Raises Unavailable if the cluster cannot be reached, and BadRequest if this object's `async with` block
         is already running.
         """
@@ -191,7 +193,7 @@ class Registration:
                 await sleep(self._store.timing, backoff_ms(failed_count, self._store.rng))
                 failed_count += 1
 
-    async def _keep_checking(self, check: Callable[[], Awaitable[bool]], keeping: "asyncio.Task[None]") -> None:
+    async def _keep_checking(self, check: Callable[[], Awaitable[bool]], keeping: asyncio.Task[None]) -> None:
         key, failed_count = self._key, 0
         while True:
             try:
@@ -234,8 +236,6 @@ def check_of(check: str | Callable[[], object]) -> Callable[[], Awaitable[bool]]
         url = check
 
         async def request_url() -> object:
-            import aiohttp
-
             async with aiohttp.ClientSession() as session, session.get(url, allow_redirects=False) as response:
                 return 200 <= response.status < 300
 

@@ -10,7 +10,9 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import AbstractAsyncContextManager, ExitStack, nullcontext
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING
+
+lazy import aiohttp
+lazy import httpx
 
 from quorate.clock import LoopTiming, Timing, to_ms
 from quorate.cluster.client import Client
@@ -32,11 +34,8 @@ from quorate.primitives.resilience.bulkhead import Bulkhead
 from quorate.primitives.resilience.guard import Guard
 from quorate.primitives.resilience.retrying import Retry, default_budget
 from quorate.primitives.resilience.timeouts import TimeoutPolicy
-
-if TYPE_CHECKING:
-    import aiohttp
-    import httpx
-
+lazy from quorate.primitives.discovery.aiohttp_connector import ServiceConnector
+lazy from quorate.primitives.discovery.httpx_transport import ServiceTransport
 
 FREE_RETRY_COUNT = 100
 """The reserve of the retry budget, as in Finagle. It covers a burst of calls that meets an instance that has just died."""
@@ -188,7 +187,7 @@ class ServiceClient:
 
         return await self._guards[idempotent](attempt)()
 
-    def httpx(self, transport: "httpx.AsyncBaseTransport | None" = None) -> "httpx.AsyncBaseTransport":
+    def httpx(self, transport: httpx.AsyncBaseTransport | None = None) -> httpx.AsyncBaseTransport:
         """Returns a transport for `httpx.AsyncClient(transport=...)`.
 
         The transport routes each request whose URL host is the service name to one of the service's instances.
@@ -196,17 +195,13 @@ class ServiceClient:
         Args:
             transport: The underlying transport. Pass one to override httpx's default settings.
         """
-        from quorate.primitives.discovery.httpx_transport import ServiceTransport
-
         return ServiceTransport(self.name, self.call_held, transport)
 
-    def aiohttp(self) -> "aiohttp.TCPConnector":
+    def aiohttp(self) -> aiohttp.TCPConnector:
         """Returns a connector for `aiohttp.ClientSession(connector=...)`.
 
         The connector routes each request whose URL host is the service name to one of the service's instances.
         """
-        from quorate.primitives.discovery.aiohttp_connector import ServiceConnector
-
         return ServiceConnector(self.name, self.call_held, self._timing, self._timeout, self._attempt_timeout)
 
     async def _follow(self) -> None:

@@ -226,7 +226,7 @@ class Gossip:
 
     __exit__ = NEEDS_ASYNC_WITH
 
-    async def __aenter__(self) -> "Gossip":
+    async def __aenter__(self) -> Gossip:
         """Joins the cluster. Entering the `async with` block a second time restarts the member with an empty member list and no shared
         data.
         """

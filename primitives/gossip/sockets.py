@@ -145,17 +145,17 @@ class Sockets:
     def on_datagram(self, sender: str, data: bytes) -> None:
         self._receive(sender, data, False)
 
-    def on_frame(self, stream: "Stream", data: bytes) -> None:
+    def on_frame(self, stream: Stream, data: bytes) -> None:
         self._receive(stream.peer, data, True)
 
-    def on_open(self, stream: "Stream") -> bool:
+    def on_open(self, stream: Stream) -> bool:
         """Registers a new connection. Returns False if the connection limit is reached."""
         if len(self._streams) >= STREAMS_MAX:
             return False
         self._streams[stream.peer] = stream
         return True
 
-    def on_closed(self, stream: "Stream") -> None:
+    def on_closed(self, stream: Stream) -> None:
         if self._streams.get(stream.peer) is stream:
             del self._streams[stream.peer]
 

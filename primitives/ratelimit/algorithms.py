@@ -92,7 +92,7 @@ class Gcra(Meter[int]):
     def used(self, state: int | None, now: int) -> int:
         return max(0, (state or 0) - now * self.count)
 
-    def divided(self, parts: int) -> "Gcra":
+    def divided(self, parts: int) -> Gcra:
         """Returns one equal share of this limit, given the number of shares (`parts`). The new limit uses the same time unit, so existing
         states stay valid.
         """

@@ -3,15 +3,13 @@
 import asyncio
 from collections.abc import Awaitable, Callable, MutableMapping
 from inspect import isawaitable, iscoroutinefunction
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from quorate.inputs.arguments import check_flags
 from quorate.primitives.decorators import check_function
 from quorate.primitives.ratelimit.http import Headers, check_limiter, host_key, rate_limit_headers, rejection
 from quorate.primitives.ratelimit.limiter import RateLimitDecision, RateLimiter
-
-if TYPE_CHECKING:
-    from quorate.primitives.ratelimit.shared import DistributedRateLimiter
+lazy from quorate.primitives.ratelimit.shared import DistributedRateLimiter
 
 Scope = MutableMapping[str, Any]
 Message = MutableMapping[str, Any]
@@ -62,7 +60,7 @@ class RateLimitMiddleware:
         self,
         app: Application,
         *,
-        limiter: "RateLimiter | DistributedRateLimiter",
+        limiter: RateLimiter | DistributedRateLimiter,
         key: Callable[[Scope], str | Awaitable[str | None] | None],
         draft_headers: bool = False,
     ) -> None:

@@ -97,7 +97,7 @@ class OutageMonitor:
         finally:
             self._pending_count -= 1
 
-    def _failure(self, watchdog: "AttemptWatchdog", error: BaseException) -> QuorateError | None:
+    def _failure(self, watchdog: AttemptWatchdog, error: BaseException) -> QuorateError | None:
         """Returns the error to raise for an attempt that got no response, or None if `error` should propagate."""
         if watchdog.end(error):
             if not watchdog.is_silent:

@@ -5,7 +5,7 @@ reached its key limit rejects requests for new keys, and never evicts recorded u
 """
 
 from collections import OrderedDict
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from quorate.clock import LoopTiming
 from quorate.cluster.node.services import HostingNode
@@ -17,9 +17,7 @@ from quorate.logs import logger
 from quorate.primitives.backends.interface import prefix_of
 from quorate.primitives.ratelimit.limiter import RateLimitDecision, RateLimiter, short_key
 from quorate.primitives.ratelimit.rate import Rate
-
-if TYPE_CHECKING:
-    from quorate.cluster.client import Client
+lazy from quorate.cluster.client import Client
 
 METHOD = "limit_take"
 LIMITS_MAX = 10_000
@@ -124,7 +122,7 @@ def _permissions(group: str, name: str, *_: object) -> tuple[Permission, ...]:
     return (Permission.of_key(Verb.WRITE, group, prefix_of("limit", name)),)
 
 
-async def request_decision(client: "Client", name: str, rate: Rate, burst: int, key: str, cost: int) -> RateLimitDecision:
+async def request_decision(client: Client, name: str, rate: Rate, burst: int, key: str, cost: int) -> RateLimitDecision:
     """Requests a decision from the current leader."""
     response = await client.call(
         METHOD, client.group_name, name, rate.count, rate.period_s, burst, key, cost, repeatable=True

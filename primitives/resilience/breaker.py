@@ -236,7 +236,7 @@ class CircuitBreaker(BlockPolicy):
                 self._change(state, self._reason)
         self._report()
 
-    def call(self) -> "CircuitBreakerCall":
+    def call(self) -> CircuitBreakerCall:
         """Returns a context manager that protects one call, for use with `async with` or `with`.
 
         The context manager's `fail` method records a failure without raising an exception.
@@ -246,21 +246,21 @@ class CircuitBreaker(BlockPolicy):
         """
         return CircuitBreakerCall(self)
 
-    def __enter__(self) -> "CircuitBreaker":
+    def __enter__(self) -> CircuitBreaker:
         self._blocks.begin(self._begin_call())
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         self._end_call(self._blocks.end(), error)
 
-    async def __aenter__(self) -> "CircuitBreaker":
+    async def __aenter__(self) -> CircuitBreaker:
         self._blocks.begin(self._begin_call())
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         self._end_call(self._blocks.end(), error)
 
-    def _block(self) -> "CircuitBreakerCall":
+    def _block(self) -> CircuitBreakerCall:
         return self.call()
 
     def _around_async[**P, R](self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[object, object, R]]:
@@ -301,7 +301,7 @@ class CircuitBreaker(BlockPolicy):
 
         return guarded
 
-    def _sync_blocks(self, function: Function) -> Callable[[], "CircuitBreakerCall"]:
+    def _sync_blocks(self, function: Function) -> Callable[[], CircuitBreakerCall]:
         return self.call
 
     def _begin_call(self) -> CallStart:
@@ -451,7 +451,7 @@ class CircuitBreakerCall:
         check_instance("error", error, Exception, 'an exception, such as RuntimeError("HTTP 503")')
         self._failure = error
 
-    def __enter__(self) -> "CircuitBreakerCall":
+    def __enter__(self) -> CircuitBreakerCall:
         self._start = self._breaker._begin_call()
         return self
 
@@ -460,7 +460,7 @@ class CircuitBreakerCall:
             error = self._failure or error
         self._breaker._end_call(self._start, error)
 
-    async def __aenter__(self) -> "CircuitBreakerCall":
+    async def __aenter__(self) -> CircuitBreakerCall:
         return self.__enter__()
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:

@@ -76,7 +76,7 @@ class Bulkhead(BlockPolicy):
     def __repr__(self) -> str:
         return f"<Bulkhead {self.name} {self._in_flight} of {self._concurrency} calls, {len(self._waiting)} of {self._queue} waiting>"
 
-    def __enter__(self) -> "Bulkhead":
+    def __enter__(self) -> Bulkhead:
         if not self._has_streams:
             self._has_streams |= is_entered_by_generator()
         elif self._in_flight >= self._concurrency:
@@ -94,7 +94,7 @@ class Bulkhead(BlockPolicy):
             if self._waiting:
                 self._admit_waiters()
 
-    async def __aenter__(self) -> "Bulkhead":
+    async def __aenter__(self) -> Bulkhead:
         if not self._has_streams:
             self._has_streams |= is_entered_by_generator()
         elif self._in_flight >= self._concurrency and collect_abandoned_streams() and not self._queue:

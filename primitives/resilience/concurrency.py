@@ -113,7 +113,7 @@ class RequestBlock(BlockPolicy):
     limiter itself.
     """
 
-    def __init__(self, limiter: "ConcurrencyLimiter") -> None:
+    def __init__(self, limiter: ConcurrencyLimiter) -> None:
         self._limiter = limiter
         self._request: LimitedRequest | None = None
 

@@ -208,7 +208,7 @@ class Guard(BlockPolicy):
     def __repr__(self) -> str:
         return f"<Guard {self.name}: {' > '.join(map(repr, self._parts))}>"
 
-    async def __aenter__(self) -> "Guard":
+    async def __aenter__(self) -> Guard:
         async with AsyncExitStack() as entered:
             for part in self._parts:
                 await entered.enter_async_context(part._block())

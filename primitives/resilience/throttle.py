@@ -71,7 +71,7 @@ class Throttle(BlockPolicy):
         requests, not_accepted, _ = self._window.count()
         return max(0.0, (requests - self._surplus * (requests - not_accepted)) / (requests + 1))
 
-    def __enter__(self) -> "Throttle":
+    def __enter__(self) -> Throttle:
         if self._rng.random() < self.refused_share:
             requests, not_accepted, _ = self._window.count()
             self._window.add(failed=True)
@@ -85,7 +85,7 @@ class Throttle(BlockPolicy):
         if failed is not None:
             self._window.add(failed=failed)
 
-    async def __aenter__(self) -> "Throttle":
+    async def __aenter__(self) -> Throttle:
         return self.__enter__()
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:

@@ -26,7 +26,7 @@ class TimeoutPolicy(BlockPolicy):
     def __repr__(self) -> str:
         return f"<Timeout {self._timeout_ms / 1000:g} s>"
 
-    def _block(self) -> "TimedBlock":
+    def _block(self) -> TimedBlock:
         return TimedBlock(self._timing, self._timeout_ms, self._message)
 
     def _sync_blocks(self, function: Function) -> Callable[[], AbstractContextManager[object]]:

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import ClassVar, dataclass_transform
 
-TAGS: dict[int, type["Message"]] = {}
+TAGS: dict[int, type[Message]] = {}
 """The registered message classes, by tag."""
 
 

@@ -205,7 +205,7 @@ class Configuration:
         """
         return self.term, self.index
 
-    def proposed_in(self, term: int) -> "Configuration":
+    def proposed_in(self, term: int) -> Configuration:
         """Returns a copy of the configuration with a different `term`.
 
         Args:
@@ -240,7 +240,7 @@ class Configuration:
         highest = max(taken, default=0)
         return highest + 1 if highest < NUMBER_MAX else next((number for number in range(1, NUMBER_MAX) if number not in taken), None)
 
-    def with_member(self, member: Member) -> "Configuration":
+    def with_member(self, member: Member) -> Configuration:
         """Returns a copy of the configuration that includes a member.
 
         Args:
@@ -249,7 +249,7 @@ class Configuration:
         rest = tuple(other for other in self.members if other.name != member.name)
         return self._followed_by((*rest, member))
 
-    def without(self, name: NodeId) -> "Configuration":
+    def without(self, name: NodeId) -> Configuration:
         """Returns a copy of the configuration without a member. The member's numeric ID is added to `former`.
 
         Args:
@@ -257,7 +257,7 @@ class Configuration:
         """
         return self._followed_by(tuple(member for member in self.members if member.name != name))
 
-    def _followed_by(self, members: tuple[Member, ...]) -> "Configuration":
+    def _followed_by(self, members: tuple[Member, ...]) -> Configuration:
         given = {member.number for member in self.members} - {member.number for member in members}
         return replace(self, members=members, former=tuple(sorted(given.union(self.former))))
 
@@ -272,7 +272,7 @@ class Configuration:
         return json.dumps(rows, separators=(",", ":")).encode()
 
     @staticmethod
-    def decode(data: bytes, index: int) -> "Configuration":
+    def decode(data: bytes, index: int) -> Configuration:
         """Decodes a configuration.
 
         Args:

@@ -52,7 +52,7 @@ class Kind(IntEnum):
     SET = 3
 
 
-Table = dict[bytes, dict[int, "Cell"]]
+type Table = dict[bytes, dict[int, Cell]]
 """The cells of one map, counter or set, by key and owner."""
 
 

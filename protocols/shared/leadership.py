@@ -49,7 +49,7 @@ class Leadership(LeaderRole):
     def is_expedited(self, peer: NodeId, now: int) -> bool:
         return now < self.expedited_until.get(peer, 0)
 
-    def needs_lease(self, state: "ElectedState[Leadership]") -> bool:
+    def needs_lease(self, state: ElectedState[Leadership]) -> bool:
         return self.lease_read_at is not None and state.now - self.lease_read_at < LEASE_KEPT_ELECTIONS * state.options.election_ticks
 
     def open_round(self, round_: int, now: int, every: int) -> None:
@@ -70,7 +70,7 @@ class Leadership(LeaderRole):
             peer.acked_round = min(round_, self.round)
             self.round_counting_due = True
 
-    def count_rounds(self, voters: Set[NodeId], peers: Mapping[NodeId, KnownPeer], state: "ElectedState[Leadership]") -> None:
+    def count_rounds(self, voters: Set[NodeId], peers: Mapping[NodeId, KnownPeer], state: ElectedState[Leadership]) -> None:
         """Updates the latest heartbeat round that a quorum of these voters has acknowledged. The lease counts from when that round was
         sent.
         """
@@ -86,7 +86,7 @@ class Leadership(LeaderRole):
         while sent and sent[0][0] <= round_:
             self.lease_from = state.rules.lease_start(sent.popleft()[1], state.now)
 
-    def has_lease(self, voters: Set[NodeId], state: "ElectedState[Leadership]") -> bool:
+    def has_lease(self, voters: Set[NodeId], state: ElectedState[Leadership]) -> bool:
         """Returns True if the leader's lease is valid, which means that these voters cannot have elected another leader. This assumes
         bounded clock drift.
         """

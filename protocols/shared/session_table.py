@@ -100,7 +100,7 @@ def _pieces(rows: Iterable[tuple[bytes, dict[int, bytes]]]) -> Iterator[bytes]:
             yield results[sequence]
 
 
-def decode_table(stream: "ChunkReader", sessions: dict[int, Session]) -> Generator[None, None, int]:
+def decode_table(stream: ChunkReader, sessions: dict[int, Session]) -> Generator[None, None, int]:
     """Decodes the sessions into `sessions`, and returns the total size of their results."""
     kept, step = 0, STEP_BYTES
     for _ in range(stream.count()):

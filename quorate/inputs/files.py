@@ -5,6 +5,7 @@ import io
 import os
 import re
 from collections.abc import Iterator
+from json import detect_encoding
 from pathlib import Path
 from typing import IO
 
@@ -15,16 +16,6 @@ TEXT_BYTES_MAX = 4 << 20
 SECRET_BYTES_MAX = 64 << 10
 """The maximum size of a file that contains a token, a password or a database URL."""
 CHUNK_BYTES = 64 << 10
-
-# UTF-32 comes first, because its little-endian byte order mark begins with the UTF-16 one.
-_BOM_ENCODINGS = {
-    codecs.BOM_UTF32_LE: "utf-32",
-    codecs.BOM_UTF32_BE: "utf-32",
-    codecs.BOM_UTF16_LE: "utf-16",
-    codecs.BOM_UTF16_BE: "utf-16",
-}
-_ZERO_PATTERNS = {"x000": "utf-32-le", "000x": "utf-32-be", "x0x0": "utf-16-le", "0x0x": "utf-16-be"}
-"""The patterns of zero bytes that identify the encoding of a file without a byte order mark (RFC 4627, section 3)."""
 _BOM = "\ufeff"
 _BOMS_AFTER_NEWLINE = re.compile(f"\n{_BOM}+")
 
@@ -81,7 +72,7 @@ def read_text(path: str | os.PathLike[str], *, bytes_max: int = TEXT_BYTES_MAX) 
 def decode_text(data: bytes) -> str:
     """Decodes UTF-8, UTF-16 or UTF-32, removes byte order marks, and converts CRLF and CR to LF. Raises ValueError for other encodings."""
     # Avoid a loop over the lines, because a node decodes request bodies in its event loop and a body may consist of a million newlines.
-    encoding = _encoding_of(data)
+    encoding = detect_encoding(data)
     try:
         text = data.decode(encoding).replace("\r\n", "\n").replace("\r", "\n")
     except UnicodeDecodeError as error:
@@ -92,7 +83,7 @@ def decode_text(data: bytes) -> str:
 def read_lines(stream: IO[bytes], *, line_length_max: int, errors: str = "strict") -> Iterator[str]:
     """Yields the lines of a stream of any length, decoded as `decode_text` would decode them. `errors` is passed to the decoder."""
     chunk = stream.read(CHUNK_BYTES)
-    encoding = _encoding_of(chunk)
+    encoding = detect_encoding(chunk)
     decoder = codecs.getincrementaldecoder(encoding)(errors)
     newlines = io.IncrementalNewlineDecoder(None, translate=True)
     number, length = 1, 0
@@ -119,11 +110,6 @@ def read_lines(stream: IO[bytes], *, line_length_max: int, errors: str = "strict
 def _undecodable(error: UnicodeDecodeError, encoding: str, first_line_number: int) -> ValueError:
     number = first_line_number + error.object[: error.start].count(b"\n")
     return ValueError(
-        f"line {number} is not valid {encoding.upper()} (byte 0x{error.object[error.start]:02x}); "
+        f"line {number} is not valid {encoding.removesuffix('-sig').upper()} (byte 0x{error.object[error.start]:02x}); "
         "the file may be in a legacy code page such as Windows-1252, so save it as UTF-8"
     )
-
-
-def _encoding_of(start: bytes) -> str:
-    marked = next((encoding for mark, encoding in _BOM_ENCODINGS.items() if start.startswith(mark)), None)
-    return marked or _ZERO_PATTERNS.get("".join("x" if byte else "0" for byte in start[:4]), "utf-8")

@@ -47,7 +47,7 @@ class System:
     """A system under test, which is a cluster together with one client. Results are reported per system."""
 
     name: str
-    cluster: "Cluster"
+    cluster: Cluster
     client: LoadGenerator
     fails_over: bool
     notes: list[str] = field(default_factory=list)

@@ -14,6 +14,8 @@ from setuptools.build_meta import (
     prepare_metadata_for_build_wheel,
 )
 
+lazy from scripts.building import compiling
+
 __all__ = [
     "build_editable",
     "build_sdist",
@@ -60,8 +62,6 @@ def get_requires_for_build_wheel(config_settings: Settings = None) -> list[str]:
 def build_wheel(wheel_directory: str, config_settings: Settings = None, metadata_directory: str | None = None) -> str:
     if not _is_compiled(config_settings):
         return build_meta.build_wheel(wheel_directory, config_settings, metadata_directory)
-    from scripts.building import compiling
-
     compiling.require_tools(compiler_requirement())
     return compiling.build_wheel(Path(wheel_directory)).name
 

@@ -23,6 +23,7 @@ from contextlib import chdir, contextmanager
 from pathlib import Path
 
 from setuptools import Extension, setup
+lazy from mypyc.build import mypycify
 
 HERE = Path(__file__).resolve().parent
 LIBRARY = "quorate._compiled"
@@ -76,8 +77,6 @@ def _workspace() -> Iterator[Path]:
 
 def _generate(folder: Path, optimization: str) -> list[Extension]:
     """Translates the modules to C in the workspace. The first extension is the library, and each other one loads a module from it."""
-    from mypyc.build import mypycify
-
     arguments = _mypyc_arguments()
     with chdir(folder):
         extensions = mypycify(arguments, opt_level=optimization, debug_level="0", strip_asserts=False, group_name=LIBRARY, target_dir="c")

@@ -37,7 +37,7 @@ class GossipReplicas:
         self._nodes: dict[str, Gossip] = {}
         self._stack = AsyncExitStack()
 
-    async def __aenter__(self) -> "GossipReplicas":
+    async def __aenter__(self) -> GossipReplicas:
         for name in self._names:
             join = [node.address for node in self._nodes.values()]
             node = Gossip(name, listen="127.0.0.1:0", join=join, network=self._sockets[name])

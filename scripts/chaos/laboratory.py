@@ -72,10 +72,10 @@ class Phase:
     def latency(self, fraction: float) -> str:
         return f"{quantile(self.latencies_ms, fraction):,.1f} ms" if self.latencies_ms else "-"
 
-    def share(self, baseline: "Phase") -> str:
+    def share(self, baseline: Phase) -> str:
         return f"{self.rate / baseline.rate:.0%}" if baseline.rate else "-"
 
-    def row(self, baseline: "Phase") -> tuple[str, ...]:
+    def row(self, baseline: Phase) -> tuple[str, ...]:
         affected = ", ".join(f"{count:,} {name.removeprefix('frames ')}" for name, count in self.touched.items() if count)
         speed = f"{self.rate:,.0f}", self.share(baseline), self.latency(0.5), self.latency(0.99)
         return self.fault or "no fault", *speed, f"{self.error_count:,}", affected or "none"

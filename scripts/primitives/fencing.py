@@ -73,14 +73,14 @@ async def work(endpoints: str, stops: bool) -> None:
             print(f"LockLost: {lost}", flush=True)
 
 
-def begin(endpoints: str, *words: str) -> "subprocess.Popen[str]":
+def begin(endpoints: str, *words: str) -> subprocess.Popen[str]:
     return subprocess.Popen([sys.executable, __file__, endpoints, *words], stdout=subprocess.PIPE, text=True)
 
 
 def show(endpoints: str) -> None:
     stores = Unfenced(), FencedWrites(), ClaimedFirst()
 
-    def deposit(name: str, worker: "subprocess.Popen[str]") -> Callable[[], None]:
+    def deposit(name: str, worker: subprocess.Popen[str]) -> Callable[[], None]:
         """Reads the balances, and returns a function that writes them."""
         lines = worker.stdout
         assert lines is not None

@@ -13,11 +13,14 @@ from asyncio.subprocess import PIPE
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 
+lazy from redis.asyncio import Redis
+
 from quorate import Backend, Busy, Grant, Lock, connect
 from quorate.primitives.backends.keys.backend import backend_of
 from quorate.testkit import demo
 from quorate.testkit.databases.lock_servers import RedisServer, ZooKeeperServer
 from quorate.testkit.databases.servers import running
+lazy from quorate import RedisBackend, ZooKeeperBackend
 
 NAME = "invoice/42"
 SERVERS = {"redis": RedisServer, "zookeeper": ZooKeeperServer}
@@ -40,15 +43,9 @@ def private_server(kind: str) -> Iterator[str]:
 async def connected(kind: str, address: str) -> AsyncIterator[Backend]:
     """Connects to a backend. Each backend's optional dependency is imported only if it is used."""
     if kind == "redis":
-        from redis.asyncio import Redis
-
-        from quorate import RedisBackend
-
         async with Redis.from_url(f"redis://{address}") as redis, RedisBackend(redis) as backend:
             yield backend
     elif kind == "zookeeper":
-        from quorate import ZooKeeperBackend
-
         async with ZooKeeperBackend(address) as backend:
             yield backend
     else:

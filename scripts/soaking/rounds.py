@@ -71,7 +71,7 @@ class ApplicationProcess:
 
     @classmethod
     @asynccontextmanager
-    async def running(cls, log: Path, *arguments: str) -> AsyncIterator["ApplicationProcess"]:
+    async def running(cls, log: Path, *arguments: str) -> AsyncIterator[ApplicationProcess]:
         with log.open("wb") as errors:
             command = [sys.executable, "-P", "-m", "soaking.application", *arguments]
             process = await asyncio.create_subprocess_exec(*command, stdin=PIPE, stdout=PIPE, stderr=errors)

@@ -81,14 +81,14 @@ class ClusterUnderTest:
         self._uses_etcd_port = False
 
     @classmethod
-    def of(cls, scenario: Scenario, engine: str, directory: Path) -> "ClusterUnderTest":
+    def of(cls, scenario: Scenario, engine: str, directory: Path) -> ClusterUnderTest:
         """Creates a new cluster behind a proxy, without starting it."""
         settings = merged(merged(SMALL_LOG, scenario.settings), FAULTS_ON)
         cluster = LocalCluster.create(directory, nodes=scenario.nodes, engine=engine, settings=settings, proxied=True)
         return cls(cluster, scenario, is_ours=True)
 
     @classmethod
-    def running(cls, scenario: Scenario, engine: str, target: Target) -> "ClusterUnderTest":
+    def running(cls, scenario: Scenario, engine: str, target: Target) -> ClusterUnderTest:
         """Attaches to a running cluster. Raises UnsuitableCluster if it does not suit the scenario."""
         if isinstance(target, ComposeCluster):
             _check_project(target, scenario, engine)

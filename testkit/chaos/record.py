@@ -296,7 +296,7 @@ class RunRecord:
         return _adapter().dump_json(self).decode()
 
     @classmethod
-    def from_json(cls, text: str | bytes, source: str = "") -> "RunRecord":
+    def from_json(cls, text: str | bytes, source: str = "") -> RunRecord:
         """Parses a record from JSON. If the record is invalid, raises BadRecord with a message that names `source` and the
         invalid fields.
         """

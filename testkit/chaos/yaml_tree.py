@@ -36,7 +36,7 @@ class YamlValue:
         where = f" {self.field}:" if self.field else ""
         return BadScenario(f"{self._source}:{self.line}:{where} {problem}")
 
-    def fields(self, *known: str, needed: tuple[str, ...] = ()) -> dict[str, "YamlValue"]:
+    def fields(self, *known: str, needed: tuple[str, ...] = ()) -> dict[str, YamlValue]:
         """Returns the fields of a mapping. The `known` argument lists the allowed fields, and the `needed` argument lists the required
         fields.
         """
@@ -53,7 +53,7 @@ class YamlValue:
                 raise self.error(f"the required field `{name}` is missing; the accepted fields are {', '.join(known)}")
         return found
 
-    def _pairs(self) -> Iterator[tuple[str, "YamlValue"]]:
+    def _pairs(self) -> Iterator[tuple[str, YamlValue]]:
         if not isinstance(self._node, yaml.MappingNode):
             raise self.error(f"expected a mapping of `name: value` fields, got {self._shown}")
         for key, value in self._node.value:
@@ -63,7 +63,7 @@ class YamlValue:
                 raise child.error("a field name must be a string")
             yield name, child
 
-    def items(self) -> list["YamlValue"]:
+    def items(self) -> list[YamlValue]:
         """Returns the items of a list."""
         if not isinstance(self._node, yaml.SequenceNode):
             raise self.error(f"expected a list with one `- ...` line per item, got {self._shown}")

@@ -60,7 +60,7 @@ def check_bank(history: History, budget: Budget) -> Verdict:
     return Verdict(MODEL, answer, f"{held}{reason}.", finding, facts | {"seconds": meter.seconds})
 
 
-def _search_order(history: History, bank: "BankModel", meter: BudgetMeter) -> tuple[Validity, str, tuple[Finding, ...]]:
+def _search_order(history: History, bank: BankModel, meter: BudgetMeter) -> tuple[Validity, str, tuple[Finding, ...]]:
     """Searches for a valid order of transfers and reads. Returns a triple: the validity, a clause that completes the verdict's reason, and
     the findings.
     """
@@ -76,7 +76,7 @@ def _search_order(history: History, bank: "BankModel", meter: BudgetMeter) -> tu
     return Validity.INVALID, ", but no order explains every balance", (_no_order_finding(bank, search),)
 
 
-def _no_order_finding(bank: "BankModel", search: OrderSearch) -> Finding:
+def _no_order_finding(bank: BankModel, search: OrderSearch) -> Finding:
     """Returns a finding for the first read that cannot be explained by any set of transfers. This is the read that would come next after
     the longest valid order.
     """

@@ -1,7 +1,7 @@
 """The registry of checkers, keyed by the model name that `quorate verify --model` accepts. Add new checkers to CHECKS."""
 
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from functools import partial
 
 from quorate.errors import BadRequest
@@ -31,7 +31,7 @@ class Check:
     summary: str
     """A one-line description for the list of models."""
     run: Callable[[History, Budget], Verdict]
-    levels: Mapping[str, Callable[[History, Budget], Verdict]] = field(default_factory=dict)
+    levels: Mapping[str, Callable[[History, Budget], Verdict]] = frozendict()
     """The checker for each consistency level. The default checker (`run`) checks the strongest level."""
 
 

@@ -37,7 +37,7 @@ class Frame:
 
     __slots__ = ("bits", "is_final", "is_unknown", "low", "number", "parent", "state", "used")
 
-    def __init__(self, search: "Search", number: int, *, is_unknown: bool, is_final: bool) -> None:
+    def __init__(self, search: Search, number: int, *, is_unknown: bool, is_final: bool) -> None:
         self.parent = search.top
         self.number = number
         """The index of the operation in `Search.known` or `Search.unknown`."""

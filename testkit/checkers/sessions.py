@@ -168,7 +168,7 @@ def _check_effects(history: History, found: list[Access], before: set[Change]) -
 class _LostWrites:
     """Finds lost writes. An acknowledged write is lost if a read at the same or a later revision does not reflect it."""
 
-    def __init__(self, found: list[Access], deleters: "_Deleters") -> None:
+    def __init__(self, found: list[Access], deleters: _Deleters) -> None:
         self._found = found
         self._deleters = deleters
         self._written: dict[Key, list[tuple[int, int]]] = {}

@@ -32,7 +32,7 @@ class Measurement:
     def median(self) -> float:
         return median(self.samples)
 
-    def rounded(self, digits: int) -> "Measurement":
+    def rounded(self, digits: int) -> Measurement:
         """Returns a copy whose samples are rounded to the precision of the table."""
         return Measurement(tuple(round(sample, digits) for sample in self.samples), self.exact)
 

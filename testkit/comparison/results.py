@@ -264,7 +264,7 @@ class Results:
     """The environment of the run: machine, versions and options."""
     about: tuple[Section, ...] = SECTIONS
     """The sections that this run is meant to measure."""
-    judges: tuple[Callable[["Results"], Iterator[Claim]], ...] = ()
+    judges: tuple[Callable[[Results], Iterator[Claim]], ...] = ()
     """Functions that evaluate the claims specific to this run's sections."""
 
     def put(self, key: str, engine: str, cell: Cell) -> None:

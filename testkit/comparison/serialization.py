@@ -6,7 +6,7 @@ from quorate.testkit.comparison.claims import evaluate
 from quorate.testkit.comparison.measurements import Cell, Measurement
 from quorate.testkit.comparison.results import Results
 
-Json = str | int | float | bool | None | Sequence["Json"] | Mapping[str, "Json"]
+type Json = str | int | float | bool | Sequence[Json] | Mapping[str, Json] | None
 
 
 def results_to_json(results: Results) -> dict[str, Json]:

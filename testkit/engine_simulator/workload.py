@@ -44,7 +44,7 @@ class Outcome(Enum):
     UNKNOWN = "unknown"
 
 
-Settle = Callable[["Operation", Outcome, NodeId | None], None]
+type Settle = Callable[[Operation, Outcome, NodeId | None], None]
 """A callback that receives the operation, its outcome and the node to redirect to."""
 
 
@@ -98,7 +98,7 @@ class Observer(Protocol):
 class Client:
     """A client that makes one call at a time, pauses between calls, and switches nodes after a refusal or a timeout."""
 
-    def __init__(self, number: int, workload: "Workload") -> None:
+    def __init__(self, number: int, workload: Workload) -> None:
         self._workload = workload
         self._process = number
         self._nonce = b""

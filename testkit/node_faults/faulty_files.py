@@ -194,7 +194,7 @@ class FaultyFile(File):
 
     __slots__ = ("_files", "_life", "_node", "_open")
 
-    def __init__(self, files: "FaultyFiles", node: _Contents, path: str) -> None:
+    def __init__(self, files: FaultyFiles, node: _Contents, path: str) -> None:
         self._files = files
         self._node = node
         self._life = files.life
@@ -405,7 +405,7 @@ class FaultyFiles(Files):
             # The underlying file system does not know the names that have not been synced.
             return None if self._unsynced.get(os.path.dirname(path)) else self._below.stamp(path)
 
-    def list(self, directory: str) -> "list[str]":
+    def list(self, directory: str) -> list[str]:
         with self.lock:
             names = set(self._below.list(directory))
             for path, node in self._live.items():

@@ -84,7 +84,7 @@ class SimulatedCluster:
         """Returns a machine on this cluster's network, with the same settings and engine as the others."""
         return Host(seed, number, self.settings, self.loop, self.streams, self.trace, self._core)
 
-    def __enter__(self) -> "SimulatedCluster":
+    def __enter__(self) -> SimulatedCluster:
         self._logging = structlog.get_config()
         structlog.configure(processors=[structlog.contextvars.merge_contextvars, structlog.processors.add_log_level, self.trace.log])
         return self

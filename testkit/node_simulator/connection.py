@@ -48,7 +48,7 @@ class Segment(Message):
 class Kernel(Protocol):
     """The operating system services that one end of a connection uses."""
 
-    ends: "dict[tuple[str, int], StreamEnd]"
+    ends: dict[tuple[str, int], StreamEnd]
     after: Callable[..., None]
 
     @property
@@ -63,7 +63,7 @@ class Kernel(Protocol):
 class SimulatedSocket:
     """The subset of the socket interface that `quorate.cluster.wire.tcp` uses."""
 
-    def __init__(self, end: "StreamEnd") -> None:
+    def __init__(self, end: StreamEnd) -> None:
         self._end = end
 
     def fileno(self) -> int:
@@ -76,7 +76,7 @@ class SimulatedSocket:
 class StreamEnd(asyncio.Transport):
     """One end of a connection."""
 
-    def __init__(self, kernel: "Kernel", process: Process, remote: NodeId, port: int, id: int) -> None:
+    def __init__(self, kernel: Kernel, process: Process, remote: NodeId, port: int, id: int) -> None:
         super().__init__({"peername": (remote, port)})
         self._extra["socket"] = SimulatedSocket(self)  # type: ignore[attr-defined]
         self._kernel = kernel
@@ -347,11 +347,11 @@ class StreamEnd(asyncio.Transport):
         self._kernel.ends.pop((self.process.name, self.id), None)
 
 
-def _resolve(future: "asyncio.Future[None]", value: None) -> None:
+def _resolve(future: asyncio.Future[None], value: None) -> None:
     if not future.done():
         future.set_result(value)
 
 
-def _fail(future: "asyncio.Future[None]", error: OSError) -> None:
+def _fail(future: asyncio.Future[None], error: OSError) -> None:
     if not future.done():
         future.set_exception(error)

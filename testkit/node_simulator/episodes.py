@@ -158,12 +158,12 @@ class Episodes:
 
     # Clients
 
-    def _spawn(self, client: str, work: Coroutine[object, object, None]) -> "asyncio.Task[None]":
+    def _spawn(self, client: str, work: Coroutine[object, object, None]) -> asyncio.Task[None]:
         task = next(process for process in self._cluster.loop.processes if process.name == client).spawn(work)
         task.add_done_callback(lambda _: self._on_done(client, task))
         return task
 
-    def _on_done(self, client: str, task: "asyncio.Task[None]") -> None:
+    def _on_done(self, client: str, task: asyncio.Task[None]) -> None:
         if (error := task.exception()) is not None:
             self._workload.errors.append(f"a lock or lease request of {client} failed with {error!r}")
 

@@ -25,7 +25,7 @@ from quorate.testkit.node_faults.faulty_files import Crash
 Factory = Callable[[], asyncio.BaseProtocol]
 type Coro[T] = Coroutine[Any, Any, T]
 
-_PROCESS: ContextVar["Process | None"] = ContextVar("simulated process", default=None)
+_PROCESS: ContextVar[Process | None] = ContextVar("simulated process", default=None)
 
 
 class NotSimulated(NotImplementedError):
@@ -39,17 +39,15 @@ class Stuck(RuntimeError):
 class Streams(Protocol):
     """The network interface that the event loop uses to implement `create_connection` and `create_server`."""
 
-    async def connect(
-        self, process: "Process", factory: Factory, host: str, port: int
-    ) -> "tuple[asyncio.Transport, asyncio.BaseProtocol]": ...
+    async def connect(self, process: Process, factory: Factory, host: str, port: int) -> tuple[asyncio.Transport, asyncio.BaseProtocol]: ...
 
-    def listen(self, process: "Process", factory: Factory, host: str, port: int) -> object: ...
+    def listen(self, process: Process, factory: Factory, host: str, port: int) -> object: ...
 
 
 class Process:
     """A simulated operating system process. Restarting a program creates a new `Process`."""
 
-    def __init__(self, loop: "SimulatedLoop", name: str) -> None:
+    def __init__(self, loop: SimulatedLoop, name: str) -> None:
         self.loop = loop
         self.name = name
         self.alive = True
@@ -76,7 +74,7 @@ class Process:
         """Schedules a callback in this process."""
         self.loop.call_soon(callback, *args, context=self.context)
 
-    def spawn[T](self, work: Coro[T]) -> "asyncio.Task[T]":
+    def spawn[T](self, work: Coro[T]) -> asyncio.Task[T]:
         """Starts a task in this process."""
         return self.context.run(self.loop.create_task, work)
 
@@ -131,7 +129,7 @@ class _Numbered:
 class SimulatedFuture(_Numbered, asyncio.Future[Any]):
     """A future that is hashed by its sequence number."""
 
-    def __init__(self, *, loop: "SimulatedLoop") -> None:
+    def __init__(self, *, loop: SimulatedLoop) -> None:
         self.number = loop.next_number()
         super().__init__(loop=loop)
 
@@ -139,7 +137,7 @@ class SimulatedFuture(_Numbered, asyncio.Future[Any]):
 class SimulatedTask(_Numbered, asyncio.Task[Any]):
     """A task that is hashed by its sequence number. The owning process holds a reference to the task until the task is done."""
 
-    def __init__(self, coro: Coro[Any], *, loop: "SimulatedLoop", name: str | None, context: Context | None) -> None:
+    def __init__(self, coro: Coro[Any], *, loop: SimulatedLoop, name: str | None, context: Context | None) -> None:
         self.number = loop.next_number()
         context = copy_context() if context is None else context
         super().__init__(coro, loop=loop, name=name or f"task {self.number}", context=context)
@@ -240,7 +238,7 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
         except Exception as error:
             self.call_exception_handler({"message": f"exception in callback {call._callback!r}", "exception": error})
 
-    def run_until_complete[T](self, future: "Coro[T] | asyncio.Future[T]") -> T:  # type: ignore[override]
+    def run_until_complete[T](self, future: Coro[T] | asyncio.Future[T]) -> T:  # type: ignore[override]
         """Runs events until the future is done. This method is intended for the simulator's own coroutines, not for simulated processes."""
         _set_running_loop(self)
         self._is_running = True
@@ -283,17 +281,17 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
 
     # Factories for asyncio objects
 
-    def create_future(self) -> "asyncio.Future[Any]":
+    def create_future(self) -> asyncio.Future[Any]:
         return SimulatedFuture(loop=self)
 
     def create_task[T](
         self, coro: Coro[T], *, name: str | None = None, context: Context | None = None, eager_start: bool | None = None
-    ) -> "asyncio.Task[T]":
+    ) -> asyncio.Task[T]:
         if eager_start:
             raise NotSimulated(f"{coro!r} cannot start eagerly in a simulation; omit eager_start")
         return SimulatedTask(coro, loop=self, name=name, context=context)
 
-    def run_in_executor[T](self, executor: None, func: Callable[..., T], *args: Any) -> "asyncio.Future[T]":  # type: ignore[override]
+    def run_in_executor[T](self, executor: None, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:  # type: ignore[override]
         """Runs the function without interruption after a simulated delay. Executor calls from the same process run one after another."""
         process = self.current
         if executor is not None or process.work_ns is None:

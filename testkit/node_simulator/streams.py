@@ -34,7 +34,7 @@ async def resolve(host: str, port: int) -> list[Address]:
 class SimulatedServer:
     """A listening port."""
 
-    def __init__(self, streams: "SimulatedStreams", process: Process, port: int, factory: Factory) -> None:
+    def __init__(self, streams: SimulatedStreams, process: Process, port: int, factory: Factory) -> None:
         self.process = process
         self.factory = factory
         self._streams = streams

@@ -18,7 +18,7 @@ faults.
 """
 READ_AT_ONCE = 500
 
-Value = str | int | float | bool | None | list["Value"] | dict[str, "Value"]
+type Value = str | int | float | bool | list[Value] | dict[str, Value] | None
 Event = dict[str, Value]
 _pack = Packer(autoreset=True).pack
 

@@ -85,7 +85,7 @@ class RelayEnd(asyncio.Protocol):
     into: Pipe
     out_of: Pipe
 
-    def __init__(self, relay: "Relay", framer: Framer) -> None:
+    def __init__(self, relay: Relay, framer: Framer) -> None:
         self._relay = relay
         self._framer = framer
         self._transport: asyncio.Transport | None = None
@@ -205,7 +205,7 @@ class _Loopback(asyncio.Transport):
 
 
 class Relay:
-    def __init__(self, route: Route, timing: PreciseTiming, on_ended: Callable[["Relay"], None]) -> None:
+    def __init__(self, route: Route, timing: PreciseTiming, on_ended: Callable[[Relay], None]) -> None:
         self._route = route
         self._on_ended = on_ended
         self.near, self.far = RelayEnd(self, route.framer()), RelayEnd(self, route.reply_framer())

@@ -72,7 +72,7 @@ class Selection:
     @classmethod
     async def of(
         cls, faults: Sequence[FaultPayload], names: Sequence[str], links: Sequence[Pair], seed: int, find: FindLeader
-    ) -> "Selection":
+    ) -> Selection:
         """Creates a selection. The leader is looked up only if a selector needs it."""
         needed = any(role in fault.model_dump_json(include={"links", "shape"}) for fault in faults for role in ROLES)
         return cls(names, links, seed, await find() if needed else None)

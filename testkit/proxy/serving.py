@@ -51,7 +51,7 @@ class ProxyConfig(Section):
     insecure: bool = False
 
     @model_validator(mode="after")
-    def _links_exist(self) -> "ProxyConfig":
+    def _links_exist(self) -> ProxyConfig:
         for name in self.nodes:
             if name in SELECTORS:
                 raise ValueError(f"nodes.{name}: this name is reserved as a node selector; choose another name")
@@ -65,7 +65,7 @@ class ProxyConfig(Section):
         return self
 
     @model_validator(mode="after")
-    def _check_addresses(self) -> "ProxyConfig":
+    def _check_addresses(self) -> ProxyConfig:
         listeners = {"control": self.control, "host": join_address(self.host, 0)} | {f"links.{link}": at for link, at in self.links.items()}
         upstreams = {
             # On Linux, a connection to the wildcard address reaches this machine.

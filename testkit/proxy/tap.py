@@ -46,7 +46,7 @@ class TappedFrame:
 
     __slots__ = ("_position", "_tap")
 
-    def __init__(self, tap: "Tap", position: int) -> None:
+    def __init__(self, tap: Tap, position: int) -> None:
         self._tap = tap
         self._position = position
 

@@ -12,7 +12,7 @@ from quorate.testkit.checkers.histories.files import from_json
 from quorate.testkit.checkers.histories.history import History, Operation
 from quorate.testkit.checkers.verdict import Edge, Finding, Verdict
 
-Json = str | int | float | bool | None | Sequence["Json"] | Mapping[str, "Json"]
+type Json = str | int | float | bool | Sequence[Json] | Mapping[str, Json] | None
 _VERDICT, _FINDING, _OPERATION, _EDGE = TypeAdapter(Verdict), TypeAdapter(Finding), TypeAdapter(Operation), TypeAdapter(Edge)
 
 

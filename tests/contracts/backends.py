@@ -48,7 +48,7 @@ def lock(name: str, *, timeout: float | None = None, ttl: float = LONG_S) -> Loc
     return LockRequest("lock", name, ttl, timeout)
 
 
-async def start_waiter(backend: Backend, wanted: LockRequest) -> "asyncio.Task[LockHandle]":
+async def start_waiter(backend: Backend, wanted: LockRequest) -> asyncio.Task[LockHandle]:
     """Starts a waiter and returns once it is visible in the queue."""
     before = {contender.token for contender in await backend.contenders(wanted.kind, wanted.name)}
     waiting = asyncio.create_task(backend.acquire(wanted))
@@ -77,7 +77,7 @@ async def tokens(backend: Backend, kind: str, name: str) -> list[int]:
     return [contender.token for contender in await backend.contenders(kind, name)]
 
 
-def tasks(loop: asyncio.AbstractEventLoop | None = None) -> set["asyncio.Task[object]"]:
+def tasks(loop: asyncio.AbstractEventLoop | None = None) -> set[asyncio.Task[object]]:
     """Returns the backends' tasks, which wait, renew or clean up."""
     return {task for task in asyncio.all_tasks(loop) if "primitives/backends" in task.get_coro().cr_code.co_filename}
 

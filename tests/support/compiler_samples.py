@@ -170,7 +170,7 @@ def raise_after_await_in_except() -> object:
     return asyncio.run(_first_error_of(_reraise_later))
 
 
-async def _retry_later(failing: "asyncio.Future[None]") -> None:
+async def _retry_later(failing: asyncio.Future[None]) -> None:
     try:
         await failing
     except ValueError:
@@ -256,7 +256,7 @@ def deep_recursion() -> object:
 
 
 class _Endless:
-    def __iter__(self) -> "_Endless":
+    def __iter__(self) -> _Endless:
         return self
 
     def __next__(self) -> object:

@@ -70,7 +70,7 @@ class World:
         self.b.spawn(listen())
         self.wait(0)
 
-    def dial(self, process: Process | None = None, port: int = 1) -> "asyncio.Task[RecordingProtocol]":
+    def dial(self, process: Process | None = None, port: int = 1) -> asyncio.Task[RecordingProtocol]:
         async def dial() -> RecordingProtocol:
             _, protocol = await self.loop.create_connection(RecordingProtocol, "b", port)
             assert isinstance(protocol, RecordingProtocol)

@@ -33,7 +33,7 @@ def succeeded(ran: Ran) -> Ran:
 
 
 @cache
-def command_server() -> "subprocess.Popen[str]":
+def command_server() -> subprocess.Popen[str]:
     """Each test process has one command server, which exits with it."""
     server = [sys.executable, "-P", str(Path(__file__).with_name("command_server.py"))]  # -P: http.py must not shadow the library
     return subprocess.Popen(server, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
@@ -66,7 +66,7 @@ class Terminal:
     def json(self, *words: str) -> object:
         return json.loads(succeeded(self(*words, "--json")).out)
 
-    def begin(self, *words: str) -> "subprocess.Popen[str]":
+    def begin(self, *words: str) -> subprocess.Popen[str]:
         return subprocess.Popen([*COMMAND, *words], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, env=self.environment)
 
     def up(self, *words: str) -> Ran:

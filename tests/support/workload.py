@@ -50,7 +50,7 @@ class Workload:
     _tasks: list[asyncio.Task[None]] = field(default_factory=list)
     _client: Client | None = None
 
-    async def __aenter__(self) -> "Workload":
+    async def __aenter__(self) -> Workload:
         self._client = await connect(self.endpoints, timeout=self.timeout_s, spread_reads=True)
         self._tasks = [asyncio.create_task(self._write(self._client, number)) for number in range(self.writers)]
         self._tasks += [asyncio.create_task(self._reading(self._client, Random(self.seed + i))) for i in range(self.readers)]

@@ -30,6 +30,9 @@ from quorate.transactions.model.errors import Outcome
 from quorate.transactions.model.records import ACTIVE, AS_DECIDED, OUTCOMES, RESOLUTIONS, BranchState
 from quorate.transactions.model.resources import BranchId, BranchResult
 from quorate.transactions.model.status_report import UnfinishedTransaction
+lazy from quorate.transactions.application.at.resource_manager import IMAGE_DIALECTS
+lazy from quorate.transactions.application.at.sql import SqlExecutor
+lazy from quorate.transactions.application.at.undo_table import UndoTable
 
 PASS_INTERVAL_S = 1.0
 """The delay between the two passes that search for orphans. If a process is already finishing a branch, the delay gives it time
@@ -155,10 +158,6 @@ async def _dry_run_undo(database: SqlDatabase, tables: Tables, connection: Async
 
     The message lists the statements that grant the privileges on all of Quorate's tables.
     """
-    from quorate.transactions.application.at.resource_manager import IMAGE_DIALECTS  # Only AT mode needs sqlglot.
-    from quorate.transactions.application.at.sql import SqlExecutor
-    from quorate.transactions.application.at.undo_table import UndoTable
-
     images = IMAGE_DIALECTS[database.engine.dialect.name]()
     undo = UndoTable(database.dialect, images, tables)
     try:

@@ -100,7 +100,7 @@ class Batches:
         self._timeout = TIMEOUT_S_MAX
         self._paused_until = 0.0
 
-    def add(self, command: bytes, timeout: float) -> "asyncio.Future[Answer]":
+    def add(self, command: bytes, timeout: float) -> asyncio.Future[Answer]:
         """Adds a command to the batch of this loop iteration. The returned future is resolved within `timeout` seconds."""
         loop = asyncio.get_running_loop()
         answer: asyncio.Future[Answer] = loop.create_future()
@@ -125,7 +125,7 @@ class Batches:
             part = slice(start, start + BATCH_COUNT_MAX)
             self._owner.spawn(self._replicate(commands[part], answers[part], timeout))
 
-    async def _replicate(self, commands: list[bytes], answers: "list[asyncio.Future[Answer]]", timeout: float) -> None:
+    async def _replicate(self, commands: list[bytes], answers: list[asyncio.Future[Answer]], timeout: float) -> None:
         results: list[Answer] = [None] * len(commands)
         try:
             match await self._send(b"".join((BATCH_PREFIX, _array_header(len(commands)), *commands)), timeout):
@@ -144,7 +144,7 @@ class Batches:
         self._paused_until = asyncio.get_running_loop().time() + PAUSE_S
 
 
-def _resolve(answers: "list[asyncio.Future[Answer]]", results: list[Answer]) -> None:
+def _resolve(answers: list[asyncio.Future[Answer]], results: list[Answer]) -> None:
     for answer, result in zip(answers, results):
         if not answer.done():
             answer.set_result(result)

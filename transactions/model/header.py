@@ -37,7 +37,7 @@ class TransactionHeader(NamedTuple):
         return f"{self.gid}; left={self.left:.3f}{calls}{wrote_parameter(self.wrote)}" + (self.trace and f"; trace={self.trace}")
 
     @classmethod
-    def parse(cls, header: str) -> "TransactionHeader":
+    def parse(cls, header: str) -> TransactionHeader:
         """Parses the header. Raises BadRequest if it is invalid."""
         gid, values = parse_header(header)
         try:

@@ -187,7 +187,7 @@ class CoordinatorLog:
         phases: int,
         timeout: float,
         opening: Opening | None = None,
-    ) -> "int | LockConflict":
+    ) -> int | LockConflict:
         """Registers a branch and acquires global locks on the rows that it has changed.
 
         Returns the branch's position in the transaction, or a `LockConflict`. `lasts` is the transaction's timeout in seconds, or None if
@@ -202,7 +202,7 @@ class CoordinatorLog:
             return result
         raise _closed(gid, result)
 
-    async def taken(self, gid: str, keys: Sequence[bytes], *, timeout: float) -> "LockConflict | None":
+    async def taken(self, gid: str, keys: Sequence[bytes], *, timeout: float) -> LockConflict | None:
         """Returns a `LockConflict` for the first row in `keys` that another transaction has locked, or None."""
         result = await self.ask(FindLockConflict(gid, self._row_keys(keys)), min(timeout, TIMEOUT_S_MAX))
         return result if isinstance(result, LockConflict) else None

@@ -143,11 +143,11 @@ class Branch(NamedTuple):
         """
         return self.mode in (Mode.AT, Mode.ACTION)
 
-    def reassigned_to(self, owner: str) -> "Branch":
+    def reassigned_to(self, owner: str) -> Branch:
         """Returns an action's branch in the form in which the leader sends it to the owner that an operator has chosen."""
         return self._replace(action=with_owner(self.action, owner), note=REASSIGNED)
 
-    def repeated(self, gid: str) -> "Branch":
+    def repeated(self, gid: str) -> Branch:
         """Returns the branch with which another transaction compensates this saga step of the transaction `gid` again."""
         return self._replace(id=f"{gid}.{self.id}", action=self.action + AGAIN, details=b"")
 
@@ -231,17 +231,17 @@ class TransactionRecord(NamedTuple):
         """Returns True if all branches are open and are listed in `finished`."""
         return not [branch for branch in self.branches if branch.state != _OPEN or branch.id not in finished]
 
-    def decided(self, state: State, now_ms: int, reason: str) -> "TransactionRecord":
+    def decided(self, state: State, now_ms: int, reason: str) -> TransactionRecord:
         return TransactionRecord(self.gid, self.worker, self.began_ms, self.deadline_ms, self.phases, self.branches, state, now_ms, reason)
 
-    def with_branches(self, branches: tuple[Branch, ...]) -> "TransactionRecord":
+    def with_branches(self, branches: tuple[Branch, ...]) -> TransactionRecord:
         return TransactionRecord(*self[:5], branches, *self[6:])
 
     def needs_locks(self, branch: Branch) -> bool:
         """Returns True if the branch must keep its row locks, because this transaction might still change the rows."""
         return self.state == State.ACTIVE or (self.state == State.ROLLED_BACK and branch.state in (BranchState.OPEN, BranchState.HEURISTIC))
 
-    def with_branch(self, id: str, state: BranchState, note: str = "") -> "TransactionRecord":
+    def with_branch(self, id: str, state: BranchState, note: str = "") -> TransactionRecord:
         """Returns a copy in which the branch with this id has the new state.
 
         Only an open branch is changed, unless the new state is `RESOLVED`, which replaces any state.
@@ -253,7 +253,7 @@ class TransactionRecord(NamedTuple):
         return self
 
     @classmethod
-    def from_row(cls, row: Sequence[Any]) -> "TransactionRecord":
+    def from_row(cls, row: Sequence[Any]) -> TransactionRecord:
         """Builds the record from a decoded msgpack array."""
         gid, worker, began_ms, deadline_ms, phases, branches, state, decided_ms, reason = row
         made = tuple(Branch(*fields)._replace(state=BranchState(branch_state), note=note) for *fields, branch_state, note in branches)

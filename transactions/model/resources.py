@@ -47,7 +47,7 @@ class BranchId(NamedTuple):
         return found is not None and found.groups() == self
 
     @classmethod
-    def parse(cls, text: str) -> "BranchId | None":
+    def parse(cls, text: str) -> BranchId | None:
         """Parses a branch id, or returns None if the text is not the id of a Quorate branch."""
         found = _TEXT.fullmatch(text)
         return cls(*found.groups()) if found else None

@@ -94,7 +94,7 @@ class StatusReport(NamedTuple):
     total: int
     """The total number of unfinished transactions."""
     shown: tuple[UnfinishedTransaction, ...]
-    labels: Mapping[str, str] = {}
+    labels: Mapping[str, str] = frozendict()
     """The labels of the transactions, by gid. They are not part of the leader's response, which older releases must be able to read."""
 
     def as_json(self) -> dict[str, Any]:
@@ -106,7 +106,7 @@ class StatusReport(NamedTuple):
         return self.now_ms, self.total, self.shown
 
     @classmethod
-    def from_row(cls, row: object) -> "StatusReport":
+    def from_row(cls, row: object) -> StatusReport:
         """Builds the report from its wire format. Raises ValueError or TypeError if the row is malformed."""
         if not isinstance(row, list):
             raise TypeError(f"expected a status report, got {row!r:.100}")

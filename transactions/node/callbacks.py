@@ -63,7 +63,7 @@ class CallbackOptions(NamedTuple):
         return details
 
     @classmethod
-    def of(cls, branch: Branch) -> "CallbackOptions":
+    def of(cls, branch: Branch) -> CallbackOptions:
         return cls(*unpackb(branch.details)) if branch.details else cls()
 
 
@@ -111,7 +111,7 @@ class Callbacks:
             connector=TCPConnector(limit=0), timeout=ClientTimeout(total=CALL_TIMEOUT_S), cookie_jar=DummyCookieJar()
         )
 
-    async def __aenter__(self) -> "Callbacks":
+    async def __aenter__(self) -> Callbacks:
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:

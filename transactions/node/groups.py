@@ -9,7 +9,6 @@ because the application might otherwise still commit the transaction.
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from msgpack import packb
 
@@ -28,10 +27,7 @@ from quorate.transactions.model.topics.records import gid_of
 from quorate.transactions.node.broker.machine import TopicsMachine
 from quorate.transactions.node.coordinator.driver import BranchOrder, ConnectedWorker, PhaseTwoDriver
 from quorate.transactions.node.coordinator.machine import CoordinatorMachine
-
-if TYPE_CHECKING:
-    from quorate.cluster.replica.replica import Replica
-
+lazy from quorate.cluster.replica.replica import Replica
 
 ABANDONED_AFTER_S = 0.4
 """The time after which a prepared branch is presumed abandoned. It is also the pause between passes over a group's prepared branches.
@@ -64,7 +60,7 @@ async def _slices[T](items: Sequence[T]) -> AsyncIterator[Sequence[T]]:
         yield items[start : start + SLICE_COUNT]
 
 
-async def finish_prepared(node: HostingNode, replica: "Replica", machine: KeyValueMachine, coordinator: str) -> None:
+async def finish_prepared(node: HostingNode, replica: Replica, machine: KeyValueMachine, coordinator: str) -> None:
     """Finishes abandoned prepared branches while this node leads the group.
 
     `coordinator` is the name of the group that stores the decisions.
@@ -88,7 +84,7 @@ async def finish_prepared(node: HostingNode, replica: "Replica", machine: KeyVal
         machine.on_prepared = None
 
 
-async def _finish_as_decided(log: "Replica", replica: "Replica", branches: list[BranchId]) -> None:
+async def _finish_as_decided(log: Replica, replica: Replica, branches: list[BranchId]) -> None:
     """Applies the decisions to branches. Skips a branch if its transaction is undecided or belongs to another coordinator."""
     await log.barrier(timeout=CALL_TIMEOUT_S)
     machine = log.machine
@@ -103,7 +99,7 @@ async def _finish_as_decided(log: "Replica", replica: "Replica", branches: list[
     await gather_all([replica.propose(commands.encode(finish), timeout=CALL_TIMEOUT_S) for finish in finishes])
 
 
-async def roll_back_unknown(node: HostingNode, log: "Replica", machine: CoordinatorMachine) -> None:
+async def roll_back_unknown(node: HostingNode, log: Replica, machine: CoordinatorMachine) -> None:
     """Rolls back transactions that have prepared branches but are not in the log. Runs while this node is the coordinator's leader."""
     seen: set[tuple[str, str]] = set()
     while True:
@@ -121,7 +117,7 @@ async def roll_back_unknown(node: HostingNode, log: "Replica", machine: Coordina
         seen = unknown
 
 
-async def _waiting_gids(replica: "Replica", coordinator: str) -> AsyncIterator[list[str]]:
+async def _waiting_gids(replica: Replica, coordinator: str) -> AsyncIterator[list[str]]:
     """Yields, in slices, the gids of a replica's prepared branches or held messages that wait for the coordinator's decision."""
     if isinstance(replica.machine, KeyValueMachine):
         async for ids in _slices(list(replica.machine.store.locks.branches)):
@@ -131,7 +127,7 @@ async def _waiting_gids(replica: "Replica", coordinator: str) -> AsyncIterator[l
             yield [gid_of(each.id) for each in messages if not each.decider]
 
 
-async def expire(node: HostingNode, log: "Replica", expired: list[Expiry]) -> None:
+async def expire(node: HostingNode, log: Replica, expired: list[Expiry]) -> None:
     if expired:
         with suppress(QuorateError):  # These transactions will be found again by the next scan, on this leader or its successor.
             await log.propose(stamped(node.unix_ms(), packb(Expire(expired).row)), timeout=CALL_TIMEOUT_S)
@@ -152,7 +148,7 @@ class GroupWorker:
     the log.
     """
 
-    def __init__(self, node: HostingNode, log: "Replica", machine: CoordinatorMachine, driver: PhaseTwoDriver) -> None:
+    def __init__(self, node: HostingNode, log: Replica, machine: CoordinatorMachine, driver: PhaseTwoDriver) -> None:
         self._node = node
         self._log = log
         self._machine = machine
@@ -189,7 +185,7 @@ class GroupWorker:
             for order in orders:
                 self._driver.on_failed(order.transaction.gid, order.branch.id, f"{type(error).__name__}: {error}")
 
-    def _state_in(self, replica: "Replica", order: BranchOrder) -> BranchState | None:
+    def _state_in(self, replica: Replica, order: BranchOrder) -> BranchState | None:
         """Returns the outcome of a branch, or None if its group has not finished the branch yet."""
         gid, branch = order.transaction.gid, order.branch
         if isinstance(replica.machine, TopicsMachine):

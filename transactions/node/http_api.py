@@ -41,6 +41,7 @@ from quorate.transactions.node.coordinator.unfinished import SHOWN_MAX, build_re
 from quorate.transactions.node.settings import TransactionsSettings
 from quorate.transactions.node.shown_errors import ShownErrors
 from quorate.units import parse_duration
+lazy from quorate.transactions.node.page import render
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
@@ -130,8 +131,6 @@ class HttpApi:
         headers = {"Vary": "Accept", "Cache-Control": "no-store"}
         errors = ShownErrors(self._node)
         if is_page:
-            from quorate.transactions.node.page import render  # Imported lazily, because the templates are slow to load.
-
             page = render(found, node=self._node.name, stale=stale, shown=errors.text)
             return web.Response(
                 text=page, content_type="text/html", headers=headers | {"Content-Security-Policy": "frame-ancestors 'none'"}

@@ -2,7 +2,6 @@
 
 import asyncio
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from msgpack import packb
 
@@ -16,15 +15,13 @@ from quorate.transactions.node.broker.machine import TopicsMachine
 from quorate.transactions.node.coordinator.log_clock import TICK_INTERVAL_MS
 from quorate.transactions.node.coordinator.machine import CoordinatorMachine
 from quorate.transactions.node.groups import CALL_TIMEOUT_S
-
-if TYPE_CHECKING:
-    from quorate.cluster.replica.replica import Replica
+lazy from quorate.cluster.replica.replica import Replica
 
 LISTED_MAX = 60_000
 """The maximum number of gids in a horizon, which take 2 MB. Further old runs hold the horizon back."""
 
 
-async def horizon_except_runs(node: HostingNode, log: "Replica", machine: CoordinatorMachine, age_ms: int) -> tuple[int, str]:
+async def horizon_except_runs(node: HostingNode, log: Replica, machine: CoordinatorMachine, age_ms: int) -> tuple[int, str]:
     """Returns a horizon that disregards the runs of durable sagas, and the gids of the runs that began more than `age_ms` before it.
 
     A run can last for years, and would stop the cleanup of every database. Ended runs are listed too, because an attempt might be late.
@@ -38,7 +35,7 @@ async def horizon_except_runs(node: HostingNode, log: "Replica", machine: Coordi
     return began_ms(old[LISTED_MAX]) + age_ms if len(old) > LISTED_MAX else horizon_ms, " ".join(old[:LISTED_MAX])
 
 
-async def _horizon_ms(node: HostingNode, log: "Replica", machine: CoordinatorMachine) -> int:
+async def _horizon_ms(node: HostingNode, log: Replica, machine: CoordinatorMachine) -> int:
     """Returns a Unix time that has certainly passed, and before which no transaction began that is unfinished or has held messages."""
     if node.unix_ms() - machine.outcomes.clock.wall_ms >= TICK_INTERVAL_MS:  # Otherwise the clock of an idle log would not advance.
         await _tick(node, log)
@@ -51,7 +48,7 @@ async def _horizon_ms(node: HostingNode, log: "Replica", machine: CoordinatorMac
     return min([machine.outcomes.clock.past_ms, *oldest])
 
 
-async def expire_idempotency_keys(node: HostingNode, log: "Replica", machine: CoordinatorMachine) -> None:
+async def expire_idempotency_keys(node: HostingNode, log: Replica, machine: CoordinatorMachine) -> None:
     """Keeps the log's clock running while there are idempotency keys to expire. Runs while this node is the coordinator's leader."""
     while True:
         await asyncio.sleep(TICK_INTERVAL_MS / 1000)
@@ -59,6 +56,6 @@ async def expire_idempotency_keys(node: HostingNode, log: "Replica", machine: Co
             await _tick(node, log)
 
 
-async def _tick(node: HostingNode, log: "Replica") -> None:
+async def _tick(node: HostingNode, log: Replica) -> None:
     with suppress(QuorateError):  # A lost tick only makes the log retain its records for longer.
         await log.propose(stamped(node.unix_ms(), packb(Expire([]).row)), timeout=CALL_TIMEOUT_S)

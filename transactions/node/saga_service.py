@@ -5,7 +5,6 @@ A notification on a process's subscription is either empty, which asks the proce
 
 import asyncio
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from quorate.cluster.node.services import HostingNode
 from quorate.errors import BadRequest, QuorateError
@@ -18,15 +17,13 @@ from quorate.transactions.node.coordinator.driver import PhaseTwoDriver
 from quorate.transactions.node.coordinator.log_clock import TICK_INTERVAL_MS
 from quorate.transactions.node.coordinator.sagas.scheduler import Scheduler
 from quorate.transactions.node.groups import CALL_TIMEOUT_S
-
-if TYPE_CHECKING:
-    from quorate.cluster.replica.replica import Replica
+lazy from quorate.cluster.replica.replica import Replica
 
 
 class SagaLeader:
     """The leader's work for durable sagas during one term."""
 
-    def __init__(self, node: HostingNode, log: "Replica", driver: PhaseTwoDriver) -> None:
+    def __init__(self, node: HostingNode, log: Replica, driver: PhaseTwoDriver) -> None:
         self._node = node
         self._log = log
         self._driver = driver

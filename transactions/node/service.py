@@ -9,9 +9,11 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager
 from functools import partial
 from importlib import import_module
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
 
 from msgpack import packb
+lazy from aiohttp.web import RouteDef
+lazy from pydantic import BaseModel
 
 from quorate.cluster.http.samples import Sample
 from quorate.cluster.kv.keyvalue import KeyValueMachine
@@ -38,13 +40,10 @@ from quorate.transactions.node.permissions import PARTICIPANT, READER
 from quorate.transactions.node.retention import expire_idempotency_keys, horizon_except_runs
 from quorate.transactions.node.saga_service import SagaLeader
 from quorate.transactions.node.settings import TransactionsSettings
-
-if TYPE_CHECKING:
-    from aiohttp.web import RouteDef
-    from pydantic import BaseModel
-
-    from quorate.cluster.replica.replica import Replica
-    from quorate.transactions.node.callbacks import NodeClients
+lazy from quorate.cluster.replica.replica import Replica
+lazy from quorate.transactions.node.callbacks import NodeClients, ServiceFinisher
+lazy from quorate.transactions.node.http_api import HttpApi
+lazy from quorate.transactions.node.saga_page import route
 
 WAITING_MAX = 10_000
 """The maximum number of requests that wait for decisions. Further requests get an immediate response, and their clients retry."""
@@ -65,7 +64,7 @@ class TransactionsService(Service):
     def machine(cls) -> CoordinatorMachine:
         return CoordinatorMachine()
 
-    def __init__(self, node: HostingNode, settings: "BaseModel") -> None:
+    def __init__(self, node: HostingNode, settings: BaseModel) -> None:
         super().__init__(node, settings)
         assert isinstance(settings, TransactionsSettings), settings
         self.settings = settings
@@ -87,11 +86,9 @@ class TransactionsService(Service):
         return machine.space.grants_overdraft(machine.runs, command, exceeded_count, self.node.unix_ms())
 
     @property
-    def connections(self) -> "NodeClients":
+    def connections(self) -> NodeClients:
         """Returns this node's clients for calling the coordinator's leader and the configured HTTP services."""
         if self._connections is None:
-            from quorate.transactions.node.callbacks import NodeClients  # Imported lazily, because few nodes need it.
-
             self._connections = NodeClients(self.node, self.settings.services)
         return self._connections
 
@@ -114,10 +111,7 @@ class TransactionsService(Service):
             "transactions_sagas": Method(self._summarize_sagas, (), READER),
         }
 
-    def routes(self) -> "Iterable[RouteDef]":
-        from quorate.transactions.node.http_api import HttpApi
-        from quorate.transactions.node.saga_page import route
-
+    def routes(self) -> Iterable[RouteDef]:
         return [*HttpApi(self.node, self.settings, self.connections).routes(), route(self.node, self.connections.log)]
 
     def hosts(self) -> Iterable[str]:
@@ -287,7 +281,7 @@ class TransactionsService(Service):
 
     # The leader's background work
 
-    async def lead(self, replica: "Replica") -> None:
+    async def lead(self, replica: Replica) -> None:
         machine = replica.machine
         if isinstance(machine, KeyValueMachine):
             await finish_prepared(self.node, replica, machine, GROUP)
@@ -335,8 +329,6 @@ class TransactionsService(Service):
         if not self.settings.services:
             yield
             return
-        from quorate.transactions.node.callbacks import ServiceFinisher
-
         finishing = ServiceFinisher(self.settings.services, self.connections.callbacks(), driver, self.connections.log)
         try:
             yield
@@ -344,7 +336,7 @@ class TransactionsService(Service):
             await finishing.close()
 
 
-async def _wait_for_version(replica: "Replica") -> None:
+async def _wait_for_version(replica: Replica) -> None:
     """Waits until a new leader has recorded the cluster's command version. Until then, a new cluster seems not to be upgraded."""
     log = replica.applier.machine
     assert isinstance(log, GroupMachine), log

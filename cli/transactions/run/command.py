@@ -10,6 +10,7 @@ from quorate.cli.exits import ExitWith
 from quorate.cli.invocation import Invocation
 from quorate.cli.options import common_options
 from quorate.cli.transactions.run.plan import CrashPoint, Mode, Plan
+lazy from quorate.cli.transactions.run.execution import Execution
 
 FAULT_OPTIONS = ("--vote-no", "--crash-at", "--recover")
 Values = list[str] | None
@@ -73,8 +74,6 @@ def run(
     - `quorate transactions run --mode 2pc --put paid/7=yes --database bank=env:BANK --do "bank=UPDATE account SET balance = balance - 5"`
     - `quorate transactions run --mode tcc --service stock=http://localhost:8080/reserve --do 'stock={"n": 3}'`
     """
-    from quorate.cli.transactions.run.execution import Execution
-
     plan = Plan(invocation, mode, is_demo=demo, deadline_s=deadline)
     plan.add_keys(put=put or [], delete=delete or [], expect=expect or [])
     plan.add_servers(databases=database or [], services=service or [], do=do or [])

@@ -26,7 +26,7 @@ class Account(NamedTuple):
     phase: str = "open"
 
     @classmethod
-    def of(cls, item: KeyValue | None) -> "Account":
+    def of(cls, item: KeyValue | None) -> Account:
         if item is None:
             raise Refused("the account's key has been deleted")
         return cls(**json.loads(item.value))
@@ -37,7 +37,7 @@ class Account(NamedTuple):
     def __str__(self) -> str:
         return f"balance {self.balance}" + (f", pending {self.pending:+}" if self.pending else "")
 
-    def after(self, phase: str, amount: int) -> "Account":
+    def after(self, phase: str, amount: int) -> Account:
         match self.phase, phase:
             case "open", "try":
                 return Account(self.balance, amount, phase)

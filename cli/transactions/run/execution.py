@@ -18,6 +18,8 @@ from quorate.cluster.client import Client
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.errors import QuorateError, Refused
 from quorate.transactions import Coordinator, NotJoined, Outcome, TransactionStatus
+lazy from quorate.cli.transactions.run.services import ServiceParticipant
+lazy from quorate.cli.transactions.run.sql import DatabaseParticipant
 
 POLL_INTERVAL_S = 0.05
 """The interval between reads of the transaction's record. It is half the time for which a process collects its reports."""
@@ -184,9 +186,5 @@ async def _check_groups(client: Client, plan: Plan) -> None:
 def _server_class(is_database: bool) -> type[Participant]:
     """Imports the class on demand, because aiohttp is slow to import and SQLAlchemy is optional."""
     if not is_database:
-        from quorate.cli.transactions.run.services import ServiceParticipant
-
         return ServiceParticipant
-    from quorate.cli.transactions.run.sql import DatabaseParticipant
-
     return DatabaseParticipant

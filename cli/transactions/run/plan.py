@@ -15,6 +15,7 @@ from quorate.cli.invocation import Invocation
 from quorate.cli.output import bytes_of
 from quorate.cli.url_sources import read_url
 from quorate.cluster.replicated_log import DEFAULT_GROUP
+lazy from quorate.transactions.model.records import GID_LENGTH, is_gid
 
 
 class Mode(StrEnum):
@@ -150,8 +151,6 @@ class Plan:
 
     def complete(self, *, vote_no: str | None, crash_at: CrashPoint | None, recover: str | None) -> None:
         """Adds the failures, and checks the plan as a whole."""
-        from quorate.transactions.model.records import GID_LENGTH, is_gid
-
         names = list(DEMO_TRANSFER) if self.is_demo else [*self.keys, *self.servers]
         if not names:
             raise UsageError("the transaction has no participants; pass --demo, or name some with --put, --database or --service")

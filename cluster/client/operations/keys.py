@@ -42,7 +42,7 @@ class KeyOperations(Operations):
         key: Text,
         value: Text,
         *,
-        lease: "Lease | int" = 0,
+        lease: Lease | int = 0,
         keep_lease: bool = False,
         keep_value: bool = False,
         must_exist: bool = False,
@@ -288,7 +288,7 @@ class KeyOperations(Operations):
 
     @decision
     async def compare_and_swap(
-        self, key: Text, *, expected: Text | int | None, value: Text | None, lease: "Lease | int" = 0, timeout: float | None = None
+        self, key: Text, *, expected: Text | int | None, value: Text | None, lease: Lease | int = 0, timeout: float | None = None
     ) -> SwapResult:
         """Atomically sets or deletes a key if the key is in the expected state.
 
@@ -450,7 +450,7 @@ def _value(value: Text) -> bytes:
     return to_bytes(value)
 
 
-def _lease_id(lease: "Lease | int") -> int:
+def _lease_id(lease: Lease | int) -> int:
     if not isinstance(lease, int | Lease):
         raise BadRequest(f"lease must be a Lease or a lease ID, got {lease!r:.40}")
     return lease if isinstance(lease, int) else lease.id

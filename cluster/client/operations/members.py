@@ -13,7 +13,7 @@ class MemberOperations(Operations):
     """The methods of `Client` that administer a replication group."""
 
     @abstractmethod
-    def group(self, name: str) -> "MemberOperations":
+    def group(self, name: str) -> MemberOperations:
         """Returns the client for another replication group."""
 
     async def status(self, node: str | None = None, *, timeout: float | None = None) -> NodeStatus:

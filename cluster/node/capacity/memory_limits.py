@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple
+lazy import ctypes
 
 with suppress(ImportError):  # Windows lacks this module. It runs no node, but programs there may import `quorate.embedded`.
     import resource
@@ -46,8 +47,6 @@ def conserve_thread_memory() -> None:
     """
     if "MALLOC_ARENA_MAX" not in os.environ and "glibc.malloc.arena_max" not in os.environ.get("GLIBC_TUNABLES", ""):
         with suppress(ImportError, AttributeError):  # Python can be built without ctypes, and other C libraries have no mallopt.
-            import ctypes
-
             ctypes.CDLL(None).mallopt(M_ARENA_MAX, 1)
     if resource.getrlimit(resource.RLIMIT_AS)[0] != resource.RLIM_INFINITY:
         threading.stack_size(THREAD_STACK_BYTES)

@@ -87,7 +87,7 @@ class Activity(NamedTuple):
     unstable_groups: Sequence[str] = ()
 
     @staticmethod
-    def decode(reply: object) -> "Activity":
+    def decode(reply: object) -> Activity:
         """Decodes a response. Raises `TypeError` or `ValueError` if the response is malformed."""
         if not isinstance(reply, list):
             raise TypeError(f"the reply to {METHOD} must be a list, got {reply!r:.100}")

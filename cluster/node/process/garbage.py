@@ -37,7 +37,7 @@ proportion to an election timeout below one second.
 LARGE_HEAP_TURNS = 144
 """The number of turns between the full collections of a larger heap, which is about 18 hours."""
 
-_container_numbers: "count[int] | None" = None
+_container_numbers: count[int] | None = None
 """Numbers the large containers. It is None outside a node process."""
 
 

@@ -11,6 +11,7 @@ import sys
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+lazy import fcntl
 
 STANDARD_OUTPUT, STANDARD_ERROR = 1, 2
 MACOS_PATH_BYTES_MAX = 1024
@@ -35,7 +36,7 @@ def block_signal() -> None:
         _remember_log_path()
 
 
-def log_to(path: "os.PathLike[str]") -> None:
+def log_to(path: os.PathLike[str]) -> None:
     """Redirects standard error to the file at `path`. Later calls to `reopen_log` reopen this file.
 
     Raises `OSError` if the file cannot be opened.
@@ -100,8 +101,6 @@ def _remember_log_path() -> None:
 
 def _path_of(descriptor: int) -> str:
     if sys.platform == "darwin":
-        import fcntl
-
         return os.fsdecode(fcntl.fcntl(descriptor, fcntl.F_GETPATH, bytes(MACOS_PATH_BYTES_MAX)).partition(b"\0")[0])
     else:
         return os.readlink(f"/proc/self/fd/{descriptor}")

@@ -44,7 +44,7 @@ class LogPermissions:
         replica, _, service = self._hosted(group)
         return service.restricted(replica, query, caller)
 
-    def redacting(self, group: str, connection: ServerConnection, caller: Caller) -> "RedactingResponder":
+    def redacting(self, group: str, connection: ServerConnection, caller: Caller) -> RedactingResponder:
         return RedactingResponder(connection, caller, group, self._hosted(group)[2])
 
     def to_propose(self, group: str, envelope: bytes) -> Iterable[Permission]:

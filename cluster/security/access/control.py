@@ -144,11 +144,11 @@ class AccessControl:
         self.track(caller)
         connection.at_end.append(lambda: self.forget(caller))
 
-    def track(self, caller: "BoundCaller") -> None:
+    def track(self, caller: BoundCaller) -> None:
         """Arranges for `caller.end` to be called when the caller's user loses a permission or the secret that was used to log in."""
         self._callers[caller] = None
 
-    def forget(self, caller: "BoundCaller") -> None:
+    def forget(self, caller: BoundCaller) -> None:
         """Stops tracking a caller whose connection has ended, and logs the caller out."""
         self._callers.pop(caller, None)
         caller.log_out()

@@ -71,5 +71,5 @@ class PermissionSet:
         """Returns the granted key ranges, merged and sorted."""
         return list(zip(*self._ranges.get((verb, group), ((), ()))))
 
-    def include(self, other: "PermissionSet") -> bool:
+    def include(self, other: PermissionSet) -> bool:
         return all(self.allow(Permission(*grant)) for grant in other._grants)

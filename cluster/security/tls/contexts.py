@@ -33,7 +33,7 @@ class TlsFiles(NamedTuple):
     key: Path | None = None
 
     @staticmethod
-    def in_directory(directory: Path, name: str) -> "TlsFiles":
+    def in_directory(directory: Path, name: str) -> TlsFiles:
         """Returns the files of a node or user, with the names that `quorate certificates create` uses."""
         return TlsFiles(directory / f"{AUTHORITY}.pem", directory / f"{name}.pem", directory / f"{name}.key")
 

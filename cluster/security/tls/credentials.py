@@ -84,7 +84,7 @@ class Credentials:
                     raise BadRequest(f"{name}: {error}") from None
 
     @classmethod
-    def from_environment(cls, environment: Mapping[str, str] = os.environ) -> "Credentials":
+    def from_environment(cls, environment: Mapping[str, str] = os.environ) -> Credentials:
         """Reads credentials from environment variables.
 
         The variables are `QUORATE_AUTHORITY`, `QUORATE_CERTIFICATE`, `QUORATE_KEY`, `QUORATE_TOKEN_FILE`, `QUORATE_USER` and

@@ -29,7 +29,7 @@ class Issuer(NamedTuple):
     key: SigningKey
 
     @staticmethod
-    def read(directory: Path) -> "Issuer":
+    def read(directory: Path) -> Issuer:
         """Reads the CA whose key is in this directory. Raises BadRequest if the CA cannot sign certificates."""
         try:
             key_name = next((name for name in FILE_NAMES if exists(directory / name)), None)

@@ -31,7 +31,7 @@ class Certificate(NamedTuple):
     common_names: tuple[str, ...] = ()
 
     @staticmethod
-    def decode(fields: Mapping[str, object]) -> "Certificate":
+    def decode(fields: Mapping[str, object]) -> Certificate:
         """Decodes the result of `SSLSocket.getpeercert`."""
         names = cast(Iterable[tuple[str, str]], fields.get("subjectAltName", ()))
         uris = [name for kind, name in names if kind == "URI"]

@@ -214,7 +214,7 @@ class NodeTls:
         self._close_connections(lambda connection: connection.ends_unix_s < now_s)
         self._note_authorities(self._connections)
 
-    def _note_authorities(self, connections: "Iterable[_Connection]") -> None:
+    def _note_authorities(self, connections: Iterable[_Connection]) -> None:
         used = {each.authority for each in connections if each.is_user_of_other and each.authority and not each.transport.is_closing()}
         self._users_authorities.update(dict.fromkeys(used, self._unix_s()))
 
@@ -237,13 +237,13 @@ class NodeTls:
         self._connections.append(connection)
         self._note_authorities([connection])
 
-    def _origin_of(self, transport: asyncio.Transport) -> "_Origin":
+    def _origin_of(self, transport: asyncio.Transport) -> _Origin:
         """Returns the certificates that were in use when the connection's handshake started. Newer files might have been loaded
         since then.
         """
         return self._origins[transport.get_extra_info("sslcontext")]
 
-    def _close_connections(self, should_close: "Callable[[_Connection], bool]") -> None:
+    def _close_connections(self, should_close: Callable[[_Connection], bool]) -> None:
         self._connections = [connection for connection in self._connections if not connection.transport.is_closing()]
         for connection in filter(should_close, self._connections):
             connection.transport.abort()

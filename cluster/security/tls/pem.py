@@ -16,6 +16,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
+lazy from tempfile import TemporaryDirectory
 
 from quorate.inputs.files import read_lines
 
@@ -57,7 +58,7 @@ class PemFile(NamedTuple):
     blocks: list[Block]
 
     @staticmethod
-    def read(path: Path, needed: str = "") -> "PemFile":
+    def read(path: Path, needed: str = "") -> PemFile:
         """Reads a PEM file. The `needed` argument is the kind of block that the file must contain: CERTIFICATE, KEY, or an empty string for
         any kind. If the file is unusable, raises an OSError that explains the cause and the remedy.
         """
@@ -145,8 +146,6 @@ def _private_file(content: bytes) -> Iterator[Path]:
             file.write(content)
             yield Path(f"/proc/self/fd/{file.fileno()}")
     else:
-        from tempfile import TemporaryDirectory
-
         with TemporaryDirectory() as directory:
             (path := Path(directory, "copy.pem")).write_bytes(content)
             yield path

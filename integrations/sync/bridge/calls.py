@@ -45,12 +45,12 @@ INTERRUPT_CHECK_S = 0.25
 in it, such as Dramatiq's time limit, or a signal on Windows.
 """
 
-_caller: ContextVar["BridgedCall[Any] | None"] = ContextVar("quorate_caller", default=None)
+_caller: ContextVar[BridgedCall[Any] | None] = ContextVar("quorate_caller", default=None)
 """In a task, the call that the task is working on."""
-_channel: ContextVar["Channel | None"] = ContextVar("quorate_channel", default=None)
+_channel: ContextVar[Channel | None] = ContextVar("quorate_channel", default=None)
 """In a thread, the channel that `shared_channel` returns."""
 task_variables.append(_caller)
-_MISSING = object()
+_MISSING = sentinel("_MISSING")
 
 worker_contexts: list[Callable[[], AbstractContextManager[object]]] = []
 """The context managers that are entered around each function in a worker thread. Django manages its connections in this way."""
@@ -100,7 +100,7 @@ class BridgedCall[T]:
     # In the thread
 
     def wait(
-        self, start: Callable[["BridgedCall[T]", str], object], cancelled: MakeError = _cancelled, on_interrupt: OnInterrupt = None
+        self, start: Callable[[BridgedCall[T], str], object], cancelled: MakeError = _cancelled, on_interrupt: OnInterrupt = None
     ) -> T:
         """Calls `start` on the loop, with this call and a name for its task, and waits for the outcome.
 
@@ -145,7 +145,7 @@ class BridgedCall[T]:
 
     # On the loop
 
-    def _start(self, start: Callable[["BridgedCall[T]", str], object], name: str) -> None:
+    def _start(self, start: Callable[[BridgedCall[T], str], object], name: str) -> None:
         self._is_served = True
         start(self, name)
 
@@ -188,7 +188,7 @@ class BridgedCall[T]:
             self._undo(self._result)
         self._mailbox.put(None)
 
-    def offer(self, callback: "_Callback[Any]") -> bool:
+    def offer(self, callback: _Callback[Any]) -> bool:
         """Asks the waiting thread to run a function. Returns False if the thread has stopped waiting or is running another function."""
         is_busy = self._callback is not None and not self._callback.is_finished
         if not self._is_served or self._is_done or self._is_abandoned or is_busy:
@@ -227,7 +227,7 @@ def run_release(runtime: Runtime, release: Work[object]) -> None:
         raise
 
 
-def clean_up(runtime: Runtime, work: Work[object], channel: "Channel | None" = None) -> None:
+def clean_up(runtime: Runtime, work: Work[object], channel: Channel | None = None) -> None:
     """Runs cleanup on behalf of a generator that is being closed, and ignores its outcome.
 
     The garbage collector can close a generator in any thread and at any point, so this function neither raises nor waits indefinitely.

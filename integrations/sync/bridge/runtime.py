@@ -20,6 +20,7 @@ from contextlib import suppress
 from contextvars import Context
 from enum import Enum, auto
 from queue import Empty
+lazy from multiprocessing.util import Finalize
 
 import quorate.primitives.threads  # noqa: F401  # Its fork hook takes a lock that the loop needs, so it must be registered before ours.
 from quorate.clock import adopt
@@ -230,16 +231,7 @@ def _exit_with_multiprocessing(runtime: Runtime) -> None:
     multiprocessing = sys.modules.get("multiprocessing")
     if multiprocessing is None or multiprocessing.parent_process() is None or multiprocessing.get_start_method(allow_none=True) == "spawn":
         return
-    from multiprocessing.util import Finalize
-
-    def exit_after_other_threads() -> None:
-        while others := [each for each in threading.enumerate() if each.is_alive() and not each.daemon and each is not last]:
-            others[0].join()
-        runtime._on_exit()
-
-    last = threading.Thread(target=exit_after_other_threads, name="quorate-exit", daemon=False)
-    # Older versions of Python run the finalizers before they wait for the threads, and newer versions run them afterwards.
-    Finalize(None, lambda: last.start() if threading.main_thread().is_alive() else runtime._on_exit(), exitpriority=0)
+    Finalize(None, runtime._on_exit, exitpriority=0)  # Finalizers run once the other threads have ended.
 
 
 register_at_fork(before=lambda: current_runtime()._before_fork(), after_in_parent=lambda: _current._after_fork_in_parent())

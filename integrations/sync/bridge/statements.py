@@ -22,14 +22,14 @@ from typing import TYPE_CHECKING, Any, cast
 from quorate.errors import QuorateError
 from quorate.sync.bridge.calls import Block
 
-_latest_exit: ContextVar["weakref.ref[partial[None]] | None"] = ContextVar("quorate_latest_exit", default=None)
+_latest_exit: ContextVar[weakref.ref[partial[None]] | None] = ContextVar("quorate_latest_exit", default=None)
 """The `guarded` method that this thread looked up last, which belongs to the `with` statement that is being entered."""
 
 _counted = lru_cache(maxsize=0)
 """A decorator that caches nothing, but counts calls in C, before a signal handler can run."""
 
 
-def _after_last_call(bound: "partial[None]", clean_up: Callable[[], object]) -> object:
+def _after_last_call(bound: partial[None], clean_up: Callable[[], object]) -> object:
     """Returns a weak reference that calls `clean_up` when a `_counted` method is discarded, if it was called in the meantime."""
     counts = cast(Any, bound.func).cache_info
     before = counts()
@@ -119,7 +119,7 @@ def on_missed_exit(manager: object, clean_up: Callable[[], object]) -> None:
 class _PreparedExit(property):
     """The descriptor of `HeldBlock.__exit__`. Its lookup runs no Python code, where a signal handler could raise before `__enter__`."""
 
-    def __call__(self, manager: "HeldBlock", *outcome: Any) -> None:
+    def __call__(self, manager: HeldBlock, *outcome: Any) -> None:
         manager._exit(*outcome)  # An exit stack looks the method up in the class.
 
 

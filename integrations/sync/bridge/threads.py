@@ -13,6 +13,11 @@ from contextlib import suppress
 from queue import Empty, SimpleQueue
 from typing import Any, Protocol
 
+lazy from gevent import get_hub, spawn
+lazy from gevent.event import Event
+lazy from gevent.monkey import get_original
+lazy from gevent.selectors import GeventSelector
+
 from quorate.errors import BadRequest
 from quorate.sync.bridge.loop import BridgeLoop
 from quorate.sync.bridge.uwsgi import forks_unsafely, new_loop
@@ -78,17 +83,11 @@ class GeventThreads(SystemThreads):
     """The threads of a process that gevent has patched. Workers are greenlets, and a waiting greenlet lets the other greenlets run."""
 
     def __init__(self) -> None:
-        from gevent import get_hub
-        from gevent.monkey import get_original
-
         self.mailbox = GeventMailbox
         self.system_lock = get_original("_thread", "allocate_lock")
         self._hub = get_hub()
 
     def start_loop(self, is_idle: Callable[[], bool]) -> asyncio.AbstractEventLoop:
-        from gevent.monkey import get_original
-        from gevent.selectors import GeventSelector
-
         loops: list[asyncio.AbstractEventLoop] = []
         created = self.system_lock()
 
@@ -107,8 +106,6 @@ class GeventThreads(SystemThreads):
         return loops[0]
 
     def start_worker(self, job: Job) -> None:
-        from gevent import spawn
-
         def work() -> None:
             job()
             _finalize_worker()
@@ -118,9 +115,6 @@ class GeventThreads(SystemThreads):
 
 class GeventMailbox:
     def __init__(self) -> None:
-        from gevent import get_hub
-        from gevent.event import Event
-
         self._hub = get_hub()
         self._items: deque[object] = deque()
         self._has_items = Event()

@@ -21,7 +21,7 @@ from quorate.sync.bridge.calls import Block, clean_up, run, run_on_loop, without
 from quorate.sync.bridge.runtime import Runtime, current_runtime
 from quorate.sync.bridge.statements import guarded, on_missed_exit
 
-_being_created: ContextVar["Wrapper[object] | None"] = ContextVar("quorate_being_created", default=None)
+_being_created: ContextVar[Wrapper[object] | None] = ContextVar("quorate_being_created", default=None)
 
 
 class Wrapper[A]:

@@ -3,8 +3,11 @@
 import asyncio
 import sys
 from functools import partial
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 from weakref import WeakKeyDictionary, WeakSet
+
+lazy from sqlalchemy import URL, Engine
+lazy from sqlalchemy.ext.asyncio import AsyncEngine
 
 from quorate.errors import BadRequest
 from quorate.forks import after_fork
@@ -13,16 +16,14 @@ from quorate.primitives.backends.sql.scripts import is_sqlite_in_use
 from quorate.sync.backends import _ServerBackend
 from quorate.sync.bridge.forking import busy_checks
 from quorate.sync.bridge.runtime import ExitStage, current_runtime
+lazy from quorate.primitives.backends.sql.dispatcher import SharedSource
+lazy from quorate.sql_engines import make_engine, with_async_driver
+lazy from quorate.sync.sql.comparison import check_same_place
+lazy from quorate.sync.sql.tls import InheritedTls
 
-if TYPE_CHECKING:
-    from sqlalchemy import URL, Engine
-    from sqlalchemy.ext.asyncio import AsyncEngine
-
-    from quorate.primitives.backends.sql.dispatcher import SharedSource
-
-_counterparts: "WeakKeyDictionary[Engine, AsyncEngine]" = WeakKeyDictionary()
+_counterparts: WeakKeyDictionary[Engine, AsyncEngine] = WeakKeyDictionary()
 """The asynchronous engine for each Engine, through which its backends share a connection."""
-_sources: "WeakSet[SharedSource]" = WeakSet()
+_sources: WeakSet[SharedSource] = WeakSet()
 """The sources whose connections interpreter exit closes. The references are weak, because a backend may be created for each request."""
 
 busy_checks.append(is_sqlite_in_use)
@@ -54,7 +55,7 @@ class SqlBackend(_ServerBackend):
         ```
     """
 
-    def __init__(self, database: "str | URL | Engine | AsyncEngine", *, create_tables: bool = True) -> None:
+    def __init__(self, database: str | URL | Engine | AsyncEngine, *, create_tables: bool = True) -> None:
         super().__init__(partial(_asyncio_backend, database, create_tables=create_tables))
 
     def _closed_at_exit(self, inner: Any) -> Any:
@@ -68,10 +69,6 @@ def _asyncio_backend(database: Any, *, create_tables: bool) -> aio.SqlBackend:
                 f"database must be a URL, an Engine or an AsyncEngine, got {type(database).__name__}; with Flask-SQLAlchemy, pass db.engine"
             )
         return aio.SqlBackend(cast(Any, database), create_tables=create_tables)
-    from quorate.sql_engines import make_engine, with_async_driver
-    from quorate.sync.sql.comparison import check_same_place
-    from quorate.sync.sql.tls import InheritedTls
-
     if database not in _counterparts:
         _counterparts[database] = make_engine(with_async_driver(database.url), InheritedTls(database))
     backend = aio.SqlBackend(_counterparts[database], create_tables=create_tables)

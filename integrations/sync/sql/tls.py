@@ -17,6 +17,8 @@ from weakref import WeakSet, ref
 
 from sqlalchemy import Connection, Dialect, Engine
 from sqlalchemy.exc import MissingGreenlet
+lazy from psycopg.conninfo import conninfo_to_dict
+lazy from psycopg.pq import Conninfo
 
 from quorate import mysql_tls
 from quorate.errors import BadRequest
@@ -67,8 +69,6 @@ class InheritedTls:
                 _is_observing.reset(token)
         if given.dialect.name != "postgresql":
             return {"ssl": context} if (context := mysql_tls.required_by(given.dialect.driver, arguments)) else {}
-        from psycopg.conninfo import conninfo_to_dict
-
         text = arguments.get("dsn") or arguments.get("conninfo") or "".join(positional[:1])
         return _for_libpq(given, conninfo_to_dict(text) | arguments)
 
@@ -92,8 +92,6 @@ def _of_connection(connection: Connection) -> Mapping[str, Any]:
 
 
 def _for_libpq(given: Engine, arguments: Mapping[str, Any]) -> Mapping[str, Any]:
-    from psycopg.pq import Conninfo
-
     known = {option.keyword.decode() for option in Conninfo.get_defaults()}  # psycopg2 can come with another version of libpq.
     found = {name: value for name, value in arguments.items() if name.startswith(LIBPQ_SECURITY) and name in known and value is not None}
     match arguments.get("ssl"):  # This is asyncpg's argument.

@@ -78,7 +78,7 @@ class DatabaseAction[**P, T](Action[P, T]):
         self,
         lifetime: Lifetime,
         function: Callable[..., T],
-        declare: Callable[[Any], aio.Action[..., Any]],
+        declare: Callable[[Any], Any],
         around: Around,
         reading: Around,
     ) -> None:

@@ -6,7 +6,10 @@ from contextlib import AbstractContextManager, closing
 from functools import partial
 from secrets import token_hex
 from types import TracebackType
-from typing import TYPE_CHECKING, Concatenate, Literal, Self, Unpack, overload
+from typing import Concatenate, Literal, Self, Unpack, overload
+
+lazy import requests
+lazy from sqlalchemy.orm import Session
 
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.errors import BadRequest
@@ -31,13 +34,9 @@ from quorate.transactions.application.sagas.worker import CONCURRENCY, SHUTDOWN_
 from quorate.transactions.application.topics.topics import LEASE_S, WINDOW
 from quorate.transactions.model.errors import Outcome
 from quorate.transactions.model.log import CALL_TIMEOUT_S
-
-if TYPE_CHECKING:
-    import requests
-    from sqlalchemy.orm import Session
-
-    from quorate.sync.transactions.database import Database
-    from quorate.sync.transactions.engines import Source
+lazy from quorate.sync.transactions.database import Database
+lazy from quorate.sync.transactions.engines import Engines, Source
+lazy from quorate.sync.transactions.requests_hook import propagating
 
 Mode = Literal["xa", "at", "local"]
 
@@ -90,17 +89,17 @@ class Coordinator:
     # Declarations
 
     @overload
-    def database(self, name: str, url: "Source", *, mode: Mode) -> "Database[Session]": ...
+    def database(self, name: str, url: Source, *, mode: Mode) -> Database[Session]: ...
 
     @overload
-    def database[S: "Session"](self, name: str, url: Callable[..., S], *, mode: Mode) -> "Database[S]": ...
+    def database[S: "Session"](self, name: str, url: Callable[..., S], *, mode: Mode) -> Database[S]: ...
 
     @overload
-    def database[S: "Session"](self, name: str, url: "Source", *, mode: Mode, sessionmaker: Callable[..., S]) -> "Database[S]": ...
+    def database[S: "Session"](self, name: str, url: Source, *, mode: Mode, sessionmaker: Callable[..., S]) -> Database[S]: ...
 
     def database(
-        self, name: str, url: "Source | Callable[..., Session]", *, mode: Mode, sessionmaker: "Callable[..., Session] | None" = None
-    ) -> "Database[Session]":
+        self, name: str, url: Source | Callable[..., Session], *, mode: Mode, sessionmaker: Callable[..., Session] | None = None
+    ) -> Database[Session]:
         """Declares a database that takes part in transactions. `quorate.transactions.Coordinator.database` describes the modes.
 
         Args:
@@ -118,11 +117,9 @@ class Coordinator:
         Raises:
             BadRequest: If an argument is invalid, the name is already declared, or the coordinator has already started.
         """
-        from quorate.sync.transactions.database import Database
-
         return Database(self._lifetime, name, url, mode, sessionmaker)
 
-    def finish_branches_in(self, name: str, url: "Source") -> None:
+    def finish_branches_in(self, name: str, url: Source) -> None:
         """Declares a database for recovery only. This process finishes the branches that other processes have left unfinished in the
         database, but runs no transactions of its own there.
 
@@ -133,8 +130,6 @@ class Coordinator:
         Raises:
             BadRequest: If an argument is invalid, the name is already declared, or the coordinator has already started.
         """
-        from quorate.sync.transactions.engines import Engines
-
         engines, lifetime = Engines(name, url), self._lifetime
 
         def declare() -> None:
@@ -363,7 +358,7 @@ class Coordinator:
     """The httpx event hooks that propagate the current transaction: `httpx.Client(event_hooks=coordinator.httpx)`."""
 
     @staticmethod
-    def requests(session: "requests.Session | None" = None) -> "requests.Session":
+    def requests(session: requests.Session | None = None) -> requests.Session:
         """Makes a `requests.Session` propagate the current transaction to the services that it calls.
 
         The session keeps its authentication, hooks and adapters, including adapters that are mounted later. Outside a transaction, it
@@ -385,6 +380,4 @@ class Coordinator:
                 http.post("http://warehouse/take", json={"pieces": 3}, timeout=5).raise_for_status()
             ```
         """
-        from quorate.sync.transactions.requests_hook import propagating
-
         return propagating(session)

@@ -2,7 +2,9 @@
 
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+lazy import httpx
 
 from quorate.sync.bridge.runtime import current_runtime
 from quorate.sync.transactions.transaction import in_transaction
@@ -10,9 +12,6 @@ from quorate.transactions.application.core.calls import invite, invite_from_thre
 from quorate.transactions.application.core.current import owning_transaction
 from quorate.transactions.application.core.host import ActionHost
 from quorate.transactions.application.core.http import read_vote, set_header
-
-if TYPE_CHECKING:
-    import httpx
 
 
 def header_for(transaction: ActionHost) -> str:
@@ -22,7 +21,7 @@ def header_for(transaction: ActionHost) -> str:
     return invite_from_thread(transaction)
 
 
-def _add_header(request: "httpx.Request") -> None:
+def _add_header(request: httpx.Request) -> None:
     transaction = owning_transaction()
     set_header(request, None if transaction is None else header_for(transaction))
 

@@ -12,8 +12,8 @@ from quorate.sync.transactions.transaction import in_transaction
 from quorate.transactions.application.core import keys as aio
 
 
-def _transactional[**P, T](method: Callable[Concatenate[aio.Keys, P], Awaitable[T]]) -> Callable[Concatenate["Keys", P], T]:
-    def wrapper(self: "Keys", /, *args: P.args, **kwargs: P.kwargs) -> T:
+def _transactional[**P, T](method: Callable[Concatenate[aio.Keys, P], Awaitable[T]]) -> Callable[Concatenate[Keys, P], T]:
+    def wrapper(self: Keys, /, *args: P.args, **kwargs: P.kwargs) -> T:
         return in_transaction(partial(method, self._started(), *args, **kwargs))
 
     return cast("Callable[Concatenate[Keys, P], T]", like(method, wrapper))

@@ -7,11 +7,13 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from sqlalchemy import Connection, Engine, Table, event
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import Session, scoped_session
+lazy from prometheus_client import CollectorRegistry
+lazy from sqlalchemy.pool import ConnectionPoolEntry
 
 from quorate.inputs.arguments import require
 from quorate.primitives.decorators import ASYNC_KINDS, kind_of
@@ -26,10 +28,6 @@ from quorate.transactions.application.outbox.message import OutboxMessage
 from quorate.transactions.application.outbox.privileges import is_missing_privilege, with_privilege_advice
 from quorate.transactions.application.outbox.tables import OUTBOX, OUTBOX_TABLES, create_now
 from quorate.transactions.application.sql.connections import Connections
-
-if TYPE_CHECKING:
-    from prometheus_client import CollectorRegistry
-    from sqlalchemy.pool import ConnectionPoolEntry
 
 SessionOrConnection = Session | scoped_session[Any] | Connection
 
@@ -157,7 +155,7 @@ class Outbox(Declared[aio.Outbox]):
             run(self._inner._create)
         return run(self._inner.status)
 
-    def export(self, registry: "CollectorRegistry | None" = None) -> None:
+    def export(self, registry: CollectorRegistry | None = None) -> None:
         """Exports the outbox's metrics through `prometheus_client`.
 
         Call this method before the coordinator starts. The metrics are updated every 10 seconds while the coordinator is running.
@@ -172,7 +170,7 @@ class Outbox(Declared[aio.Outbox]):
         self._inner.export(registry)
         self._exports = [registry]
 
-    def _on_checkin(self, _: object, entry: "ConnectionPoolEntry") -> None:
+    def _on_checkin(self, _: object, entry: ConnectionPoolEntry) -> None:
         if entry.info.pop(aio.HAS_SENT, False) and not self._runtime.is_inherited:
             self._runtime.loop.call_soon_threadsafe(self._object._wake)
 

@@ -63,7 +63,7 @@ class SagaRun[T](Wrapper[aio.SagaRun[T]]):
 
     id = Attribute[str]("The id that was passed to `start`.")
 
-    def __init__(self, saga: "Saga[..., T]", id: str) -> None:
+    def __init__(self, saga: Saga[..., T], id: str) -> None:
         self._lifetime = saga._lifetime
         super().__init__(lambda: saga._inner.get(id))
 

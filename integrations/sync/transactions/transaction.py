@@ -74,7 +74,7 @@ class ThreadState:
 
 
 _states: WeakKeyDictionary[LifeCycle, ThreadState] = WeakKeyDictionary()
-_entered: WeakValueDictionary[int, "Transaction | JoinedTransaction"] = WeakValueDictionary()
+_entered: WeakValueDictionary[int, Transaction | JoinedTransaction] = WeakValueDictionary()
 """The wrappers by the `id` of their asyncio objects, so that a nested block can return the wrapper of the outer transaction."""
 
 

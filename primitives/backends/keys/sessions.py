@@ -39,7 +39,7 @@ half for locks.
 class BatchEntry:
     """One transaction in a batch."""
 
-    result: "asyncio.Future[object]"
+    result: asyncio.Future[object]
     read: Operation | None
     writes: Sequence[Operation]
 
@@ -113,7 +113,7 @@ class LeaseSession:
 
     def add_to_batch(
         self, name: bytes, writes: Sequence[Operation], read: Operation | None = None
-    ) -> tuple["asyncio.Future[object]", WriteBatch]:
+    ) -> tuple[asyncio.Future[object], WriteBatch]:
         """Adds a transaction to the current batch. Returns a pair: a future for the result of its first operation, and the batch.
 
         A batch never contains two transactions with the same `name`, so writes with the same name always get different revisions. All reads
@@ -176,7 +176,7 @@ class LeaseSession:
         otherwise: list[Operation] | None = None,
         *,
         after: WriteBatch | None = None,
-    ) -> "asyncio.Task[None]":
+    ) -> asyncio.Task[None]:
         """Runs `write` in the background. If an earlier batch is given (`after`), first waits until that batch has succeeded or failed."""
 
         async def write() -> None:
@@ -193,7 +193,7 @@ class LeaseSession:
         await self.lease.lost.wait()
         self._report_loss()
 
-    def _on_watch_ended(self, watching: "asyncio.Task[None]") -> None:
+    def _on_watch_ended(self, watching: asyncio.Task[None]) -> None:
         # Closing the client or cancelling all tasks also ends the renewals. Holders can still release their locks until the lease expires.
         if watching.cancelled() and self.dependents:
             self._store.timing.call_later(self.lease.left_ms, self._report_loss)

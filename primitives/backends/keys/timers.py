@@ -18,7 +18,7 @@ class _Group:
 
     loop: asyncio.AbstractEventLoop
     closes_ms: float
-    timers: "dict[_Timer, Callable[[], object]]"
+    timers: dict[_Timer, Callable[[], object]]
     underlying: Cancellable | None = None
 
 

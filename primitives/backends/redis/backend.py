@@ -4,7 +4,9 @@ import asyncio
 from collections.abc import AsyncIterator, Sequence
 from importlib.util import find_spec
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
+
+lazy from redis.asyncio import Redis, RedisCluster
 
 from quorate.errors import BadRequest
 from quorate.primitives.backends.interface import OBSERVE_S, Backend, Contender, JobRecords, LockHandle, LockRequest
@@ -18,9 +20,6 @@ from quorate.primitives.backends.redis.scripts import (
     LIST,
 )
 from quorate.primitives.backends.waiter import contender_of, reject_cluster_only_features, with_checked_permits
-
-if TYPE_CHECKING:
-    from redis.asyncio import Redis, RedisCluster
 
 
 class RedisBackend(RedisConnector, Backend):
@@ -63,14 +62,12 @@ class RedisBackend(RedisConnector, Backend):
     caveat = "where a failover can admit two holders"
     """A warning, shown in `repr`, about the guarantees that do not survive a Redis failover."""
 
-    def __init__(self, redis: "Redis | RedisCluster") -> None:
+    def __init__(self, redis: Redis | RedisCluster) -> None:
         if find_spec("redis") is None:
             raise ModuleNotFoundError(
                 "RedisBackend requires redis-py; install Quorate with the \"redis\" extra: run pip install '.[redis]' in its "
                 "source directory"
             )
-        from redis.asyncio import Redis, RedisCluster
-
         if not isinstance(redis, Redis | RedisCluster):
             raise BadRequest(
                 f"redis must be a Redis or RedisCluster client from redis.asyncio, got a value of type {type(redis).__name__}; "

@@ -9,15 +9,15 @@ from bisect import bisect_right
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
+
+lazy from redis.asyncio import RedisCluster
+lazy from redis.asyncio.connection import AbstractConnection
 
 from quorate.clock import Timing, sleep
 from quorate.primitives.backends.redis.pipeline import Pipeline, Priority, Request, text
 from quorate.tasks import BackgroundTasks
 
-if TYPE_CHECKING:
-    from redis.asyncio import RedisCluster
-    from redis.asyncio.connection import AbstractConnection
 with suppress(ModuleNotFoundError):  # RedisBackend reports a missing redis-py when it is created.
     from redis import exceptions
     from redis.asyncio.cluster import ClusterNode
@@ -38,7 +38,7 @@ class SlotRange(NamedTuple):
 class ClusterRouter:
     """Routes each request to the primary of its slot. It has the interface of a Pipeline, and belongs to one event loop."""
 
-    def __init__(self, cluster: "RedisCluster", timing: Timing, background: BackgroundTasks, on_refused: Callable[[str], None]) -> None:
+    def __init__(self, cluster: RedisCluster, timing: Timing, background: BackgroundTasks, on_refused: Callable[[str], None]) -> None:
         self._on_refused = on_refused
         self._cluster = cluster
         self._timing = timing
@@ -52,7 +52,7 @@ class ClusterRouter:
         self._subscription_count = 0
         self.response_count = 0
 
-    def new_connection(self) -> "AbstractConnection":
+    def new_connection(self) -> AbstractConnection:
         """Returns a new connection for a subscription. Nodes are chosen round-robin, because the cluster forwards messages to all nodes."""
         self._subscription_count += 1
         nodes = sorted(self._nodes)
@@ -131,7 +131,7 @@ class ClusterRouter:
             self._pipelines[address] = Pipeline(partial(self._connection_to, address), self._timing, self._background, self._on_refused)
         return self._pipelines[address]
 
-    def _connection_to(self, address: Address) -> "AbstractConnection":
+    def _connection_to(self, address: Address) -> AbstractConnection:
         settings: dict[str, Any] = self._cluster.get_connection_kwargs()
         node = ClusterNode(*address, **settings)
         # The retry policy of a Redis Cluster client is meant for whole commands, and would delay the switch to another node.

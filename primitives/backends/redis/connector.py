@@ -28,7 +28,7 @@ class LoopConnections(NamedTuple):
     requests: Pipeline | ClusterRouter
     notifications: Notifications
     background: BackgroundTasks
-    users: "WeakSet[RedisConnector]"
+    users: WeakSet[RedisConnector]
 
 
 class SharedPoolState:

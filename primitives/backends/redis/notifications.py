@@ -9,16 +9,14 @@ import asyncio
 from collections import Counter
 from collections.abc import Callable
 from random import SystemRandom
-from typing import TYPE_CHECKING
+
+lazy from redis.asyncio.connection import AbstractConnection
 
 from quorate.clock import Cancellable, Timing, sleep
 from quorate.primitives.backends.interface import LockRequest
 from quorate.primitives.backends.redis.pipeline import is_cancelled, prepare_connection, read_reply, text
 from quorate.primitives.backends.redis.scripts import PREFIX
 from quorate.tasks import BackgroundTasks
-
-if TYPE_CHECKING:
-    from redis.asyncio.connection import AbstractConnection
 
 RECONNECT_MS = 100
 IDLE_MS = 500
@@ -32,7 +30,7 @@ class Notifications:
 
     def __init__(
         self,
-        new_connection: "Callable[[], AbstractConnection]",
+        new_connection: Callable[[], AbstractConnection],
         timing: Timing,
         background: BackgroundTasks,
         on_refused: Callable[[str], None],
@@ -97,7 +95,7 @@ class Notifications:
         finally:
             self._wake_all()  # The remaining waiters call `listen` again.
 
-    async def _read_channel(self, connection: "AbstractConnection") -> None:
+    async def _read_channel(self, connection: AbstractConnection) -> None:
         await connection.send_command("SUBSCRIBE", f"{PREFIX}:{self.id}")
         reply = await read_reply(connection, push_request=True)
         if isinstance(reply, Exception):
@@ -117,7 +115,7 @@ class Notifications:
                 self._wake(reply[2])
             is_checking = reply is None
 
-    async def _read_list(self, connection: "AbstractConnection") -> None:
+    async def _read_list(self, connection: AbstractConnection) -> None:
         if self._has_list:
             self._wake_oldest()
             connection.socket_timeout = 2 * PING_INTERVAL_S

@@ -13,15 +13,15 @@ from enum import IntEnum
 from functools import cache
 from hashlib import sha1
 from itertools import chain, islice
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
+
+lazy from redis.asyncio.connection import AbstractConnection
 
 from quorate.clock import Cancellable, Timing
 from quorate.errors import Forbidden, QuorateError, Unavailable, own_refusal
 from quorate.primitives.backends.redis.admission import Admission
 from quorate.tasks import BackgroundTasks
 
-if TYPE_CHECKING:
-    from redis.asyncio.connection import AbstractConnection
 with suppress(ModuleNotFoundError):  # RedisBackend reports a missing redis-py when it is created.
     from redis import exceptions
     from redis.asyncio.retry import Retry
@@ -68,13 +68,13 @@ class Request:
     """The contender's TTL if the command joins a queue. Such a command is sent only if `Admission` has no objection."""
 
     @classmethod
-    def of_script(cls, script: str, keys: list[str], *arguments: str | int, priority: Priority = Priority.NEWCOMER) -> "Request":
+    def of_script(cls, script: str, keys: list[str], *arguments: str | int, priority: Priority = Priority.NEWCOMER) -> Request:
         return cls(("EVALSHA", _digest(script), len(keys), *keys, *arguments), priority, script, keys[0])
 
 
 class OpenConnection(NamedTuple):
-    connection: "AbstractConnection"
-    policy: "Retry"
+    connection: "AbstractConnection"  # noqa: UP037 - keeps the import lazy
+    policy: Retry
     closer: AsyncGenerator[None]
 
 
@@ -86,7 +86,7 @@ class Pipeline:
 
     def __init__(
         self,
-        new_connection: "Callable[[], AbstractConnection]",
+        new_connection: Callable[[], AbstractConnection],
         timing: Timing,
         background: BackgroundTasks,
         on_refused: Callable[[str], None],
@@ -114,7 +114,7 @@ class Pipeline:
         finally:
             self._backlog[request.priority].pop(request, None)
 
-    async def primaries(self) -> list["Pipeline"]:
+    async def primaries(self) -> list[Pipeline]:
         """Returns this pipeline, whose server has all keys. A `ClusterRouter` returns several."""
         return [self]
 
@@ -123,14 +123,14 @@ class Pipeline:
         if self._sending is None:
             await asyncio.wait([self._start(self._disconnect())])
 
-    def _start(self, work: Coroutine[object, object, None]) -> "asyncio.Task[None]":
+    def _start(self, work: Coroutine[object, object, None]) -> asyncio.Task[None]:
         if self._idle is not None:
             self._idle.cancel()
         self._sending = self._background.start(work)
         self._sending.add_done_callback(self._on_ended)
         return self._sending
 
-    def _on_ended(self, _: "asyncio.Task[None]") -> None:
+    def _on_ended(self, _: asyncio.Task[None]) -> None:
         self._sending = None
         if any(self._backlog):
             self._start(self._send())
@@ -159,11 +159,11 @@ class Pipeline:
             self._open = None
             await opened.closer.aclose()
 
-    async def _send_batch(self, connection: "AbstractConnection") -> None:
+    async def _send_batch(self, connection: AbstractConnection) -> None:
         if connection.is_connected:
             # An error here may mean only that the connection was stale.
             with suppress(exceptions.ConnectionError, exceptions.TimeoutError):
-                if not await _has_input(connection):
+                if not await connection.can_read():
                     return await self._exchange(connection)
             await connection.disconnect(nowait=True)
         self._admission.expires_ms = 0  # The server may have restarted.
@@ -174,7 +174,7 @@ class Pipeline:
             self._fail_all(error)
             await connection.disconnect(nowait=True)
 
-    async def _exchange(self, connection: "AbstractConnection") -> None:
+    async def _exchange(self, connection: AbstractConnection) -> None:
         batch = await self._admitted(connection, list(islice(chain(*self._backlog), BATCH_COUNT_MAX)))
         if not batch:
             return
@@ -206,7 +206,7 @@ class Pipeline:
         if is_replica:
             await connection.disconnect(nowait=True)  # After a failover, the host name may resolve to the new primary.
 
-    async def _admitted(self, connection: "AbstractConnection", batch: list[Request]) -> list[Request]:
+    async def _admitted(self, connection: AbstractConnection, batch: list[Request]) -> list[Request]:
         """Answers the requests to join that the server must not get, and returns the requests that are still to be sent."""
         joining = [request for request in batch if request.joining_ttl_ms]
         if joining and self._timing.now_ms() >= self._admission.expires_ms:
@@ -235,7 +235,7 @@ class Pipeline:
             self._settle(request, error)
 
 
-async def _closing(connection: "AbstractConnection") -> AsyncGenerator[None]:
+async def _closing(connection: AbstractConnection) -> AsyncGenerator[None]:
     """Closes the connection when this generator is closed.
 
     `asyncio.run` closes all remaining generators on exit, so no background task is needed to clean up an idle connection.
@@ -246,15 +246,7 @@ async def _closing(connection: "AbstractConnection") -> AsyncGenerator[None]:
         await connection.disconnect(nowait=True)
 
 
-async def _has_input(connection: "AbstractConnection") -> bool:
-    """Checks whether the server has closed an idle connection. If so, returns True or raises ConnectionError.
-
-    redis-py 8 renamed the method that performs this check, so both method names are supported.
-    """
-    return bool(await getattr(connection, "can_read" if hasattr(connection, "can_read") else "can_read_destructive")())
-
-
-def prepare_connection(connection: "AbstractConnection") -> "Retry":
+def prepare_connection(connection: AbstractConnection) -> Retry:
     """Sets timeouts on the connection, disables the connection's built-in retries, and returns its original retry policy."""
     connection.socket_timeout = connection.socket_timeout or SOCKET_TIMEOUT_S
     connection.socket_connect_timeout = connection.socket_connect_timeout or SOCKET_TIMEOUT_S
@@ -263,7 +255,7 @@ def prepare_connection(connection: "AbstractConnection") -> "Retry":
     return policy
 
 
-async def read_reply(connection: "AbstractConnection", **options: Any) -> Any:
+async def read_reply(connection: AbstractConnection, **options: Any) -> Any:
     """Returns the next reply, which may be an error that the server has sent."""
     try:
         return await connection.read_response(**options)

@@ -7,8 +7,11 @@ from functools import partial
 from importlib.util import find_spec
 from operator import methodcaller
 from types import TracebackType
-from typing import TYPE_CHECKING, Self
+from typing import Self
 from weakref import WeakValueDictionary
+
+lazy from sqlalchemy import URL, Engine
+lazy from sqlalchemy.ext.asyncio import AsyncEngine
 
 from quorate.clock import unix_ms
 from quorate.errors import BadRequest, QuorateError, Unavailable, recreated
@@ -20,18 +23,13 @@ from quorate.primitives.backends.sql.wait_queue import REMOVED, Entry
 from quorate.primitives.backends.waiter import Waiter, contender_of, reject_cluster_only_features, with_checked_permits
 from quorate.primitives.errors import LockLost
 from quorate.sql_tables import guard_autogenerate
-
-if TYPE_CHECKING:
-    from sqlalchemy import URL
-    from sqlalchemy.ext.asyncio import AsyncEngine
-
-    from quorate.primitives.backends.sql.dispatcher import Departure, Dispatcher, SharedSource
-
+lazy from quorate.primitives.backends.sql.dispatcher import Departure, Dispatcher, SharedSource
+lazy from quorate.sql_engines import adopt_engine, make_engine, with_async_driver
 
 LEAVE_S = 0.2
 """How long a waiter that has given up waits for its row to be deleted. The deletion then continues in the background."""
 
-_shared: "WeakValueDictionary[object, SharedSource]" = WeakValueDictionary()
+_shared: WeakValueDictionary[object, SharedSource] = WeakValueDictionary()
 """The sources by URL or engine. A backend that is created for each request would otherwise open a connection each time."""
 
 
@@ -68,7 +66,7 @@ class SqlBackend(Backend):
     caveat = "where a failover to an asynchronous replica can admit two holders"
     """A warning, shown in `repr`, about the guarantee that depends on the database's replication."""
 
-    def __init__(self, database: "str | URL | AsyncEngine", *, create_tables: bool = True) -> None:
+    def __init__(self, database: str | URL | AsyncEngine, *, create_tables: bool = True) -> None:
         if find_spec("sqlalchemy") is None or find_spec("greenlet") is None:
             raise ModuleNotFoundError(
                 "SqlBackend requires SQLAlchemy; install Quorate with the \"transactions\" extra: run pip install '.[transactions]' in its "
@@ -144,13 +142,7 @@ class SqlBackend(Backend):
         return await self._dispatchers.get().call(operation)
 
 
-def _source_of(database: object, *, create_tables: bool) -> "SharedSource":
-    from sqlalchemy import URL, Engine
-    from sqlalchemy.ext.asyncio import AsyncEngine
-
-    from quorate.primitives.backends.sql.dispatcher import SharedSource
-    from quorate.sql_engines import adopt_engine, make_engine, with_async_driver
-
+def _source_of(database: object, *, create_tables: bool) -> SharedSource:
     if isinstance(database, AsyncEngine):
         adopt_engine(database)
         url = with_async_driver(database.url)  # This refuses an in-memory database.
@@ -171,7 +163,7 @@ def _source_of(database: object, *, create_tables: bool) -> "SharedSource":
 
 
 class SqlWaiter(Waiter):
-    def __init__(self, dispatcher: "Dispatcher", wanted: LockRequest, task_prefix: str) -> None:
+    def __init__(self, dispatcher: Dispatcher, wanted: LockRequest, task_prefix: str) -> None:
         super().__init__(wanted, dispatcher.timing, task_prefix or dispatcher.id)
         self.dispatcher = dispatcher
         self.entry = Entry(dispatcher.id, wanted, dispatcher.timing, self.description)

@@ -63,7 +63,7 @@ class Departure:
 
 class SharedSource(Source):
     @cached_property
-    def dispatchers(self) -> "PerLoop[Dispatcher]":
+    def dispatchers(self) -> PerLoop[Dispatcher]:
         return PerLoop(partial(Dispatcher, self))
 
 

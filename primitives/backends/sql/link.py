@@ -149,7 +149,7 @@ class Link:
         self._discard()
         await self._tasks.wait()
 
-    def _stop(self, task: "asyncio.Task[None]") -> None:
+    def _stop(self, task: asyncio.Task[None]) -> None:
         """Cancels an overdue operation with its statement, which would occupy a server process while it waits for a replica or a table."""
         if (database := self._overdue.pop(task, None)) is None:
             return
@@ -159,7 +159,7 @@ class Link:
                 self._tasks.start(_cancel_statement(database))
         self._tasks.start(_close(database, [task]))
 
-    def _discard(self, *tasks: "asyncio.Task[None]") -> None:
+    def _discard(self, *tasks: asyncio.Task[None]) -> None:
         database, self._database = self._database, None
         if database is not None:
             self._tasks.start(_close(database, tasks))
@@ -207,7 +207,7 @@ class Link:
         return Failed(explained, failure, is_final=is_new)  # An old connection may have been closed, or may lead to a former primary.
 
 
-async def _close(database: Database, tasks: "Sequence[asyncio.Task[None]]") -> None:
+async def _close(database: Database, tasks: Sequence[asyncio.Task[None]]) -> None:
     try:
         with suppress(Exception):  # Drivers raise many different errors for a connection that is already lost.
             async with asyncio.timeout(CLOSE_S):

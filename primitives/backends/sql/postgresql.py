@@ -17,6 +17,8 @@ from contextlib import ExitStack, suppress
 from secrets import token_hex
 from typing import Any, Self
 
+lazy import psycopg
+
 from quorate.logs import application_logger
 from quorate.primitives.backends.sql.database import INSERT_ENTRY, LOCK_WAIT_S, Database, Failure, Head, Join, Joined, Leave, Open, Rows
 from quorate.primitives.backends.sql.schemas import SURVEY, Layout, Relation
@@ -322,8 +324,6 @@ class Psycopg(PostgreSQL):
     """The socket that is being read between statements. psycopg itself receives notifications only during a call."""
 
     async def connect(self) -> None:
-        import psycopg
-
         self._connection = await self._open(self._on_opened)
         await self._connection.commit()  # A "connect" listener of the application's engine may have begun a transaction.
         await self._connection.set_autocommit(True)

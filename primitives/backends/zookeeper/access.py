@@ -2,11 +2,11 @@
 
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-if TYPE_CHECKING:
-    from kazoo.client import KazooClient
-    from kazoo.interfaces import IAsyncResult
+lazy from kazoo.client import KazooClient
+lazy from kazoo.interfaces import IAsyncResult
+
 with suppress(ModuleNotFoundError):  # ZooKeeperBackend reports a missing kazoo when it is created.
     from kazoo.security import CREATOR_ALL_ACL, make_acl
 
@@ -20,7 +20,7 @@ def default_acl(options: Mapping[str, Any]) -> list[Any] | None:
     return _restricted(may_create=False) if has_login else None
 
 
-def create_shared(client: "KazooClient", path: str) -> "IAsyncResult[Any]":
+def create_shared(client: KazooClient, path: str) -> IAsyncResult[Any]:
     """Creates a znode above the locks, and its ancestors. Other users can add their own locks to it, but cannot delete any."""
     return client.ensure_path_async(path, _restricted(may_create=True) if client.default_acl == _restricted(may_create=False) else None)
 

@@ -13,8 +13,11 @@ from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from importlib.util import find_spec
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 from uuid import uuid4
+
+lazy from kazoo.client import KazooClient
+lazy from kazoo.interfaces import IAsyncResult
 
 from quorate.clock import LoopTiming, sleep, to_ms, unix_ms
 from quorate.errors import Forbidden, Unavailable, own_refusal
@@ -38,9 +41,6 @@ from quorate.primitives.backends.zookeeper.queue import (
 from quorate.primitives.backends.zookeeper.session import IN_FLIGHT_MAX, Node, ZooKeeperRequest, ZooKeeperSession, ZooKeeperSessionPool
 from quorate.primitives.errors import LockLost
 
-if TYPE_CHECKING:
-    from kazoo.client import KazooClient
-    from kazoo.interfaces import IAsyncResult
 with suppress(ModuleNotFoundError):  # `from quorate import *` must work without kazoo. Only creating the backend fails.
     from kazoo import exceptions
 
@@ -106,7 +106,7 @@ class ZooKeeperBackend(Backend):
         """The sessions of the running event loop."""
         return self._sessions.get()
 
-    async def __aenter__(self) -> "ZooKeeperBackend":
+    async def __aenter__(self) -> ZooKeeperBackend:
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
@@ -318,7 +318,7 @@ class ZooKeeperWaiter(Waiter):
         prefix = view.prefix if is_regular else self._id
         path, description, folder_data = f"{self.folder}/{prefix}-", self.description().encode(), view.folder_data()
 
-        def create(client: "KazooClient") -> "IAsyncResult[Any]":
+        def create(client: KazooClient) -> IAsyncResult[Any]:
             if not is_regular:
                 return client.create_async(path, description, ephemeral=True, sequence=True, include_data=True)
             transaction = client.transaction()

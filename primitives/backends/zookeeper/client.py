@@ -18,14 +18,14 @@ from contextlib import suppress
 from functools import partial
 from queue import Empty, SimpleQueue
 from threading import Thread, Timer
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
+
+lazy from kazoo.interfaces import IAsyncResult
+lazy from kazoo.protocol.states import WatchedEvent
 
 from quorate.errors import BadRequest
 from quorate.primitives.backends.zookeeper.access import default_acl
 
-if TYPE_CHECKING:
-    from kazoo.interfaces import IAsyncResult
-    from kazoo.protocol.states import WatchedEvent
 with suppress(ModuleNotFoundError):  # ZooKeeperBackend reports a missing kazoo when it is created.
     from kazoo.client import KazooClient
     from kazoo.exceptions import AuthFailedError, SessionExpiredError
@@ -43,7 +43,7 @@ RECONNECT = {"max_tries": -1, "delay": 0.1, "max_delay": 1.0}
 CONNECT_RESPONSE = struct.Struct("!iii")
 """The beginning of the server's first message: its length, the protocol version, and the session timeout in milliseconds."""
 
-Operation = Callable[["KazooClient"], "IAsyncResult[Any]"]
+type Operation = Callable[[KazooClient], IAsyncResult[Any]]
 """A function that makes one asynchronous kazoo call."""
 
 
@@ -86,7 +86,7 @@ class ThreadedClient:
 
     # The remaining methods run in other threads.
 
-    def watcher(self, event: "WatchedEvent") -> None:
+    def watcher(self, event: WatchedEvent) -> None:
         """Forwards a watch event to the listener. Pass this method as the `watch` argument of kazoo's calls."""
         if event.path is not None:
             self._call_on_loop(self._listener.on_changed, event.path, event.type == EventType.DELETED)
@@ -113,7 +113,7 @@ class ThreadedClient:
         finally:
             self._call_on_loop(self.stopped.set)
 
-    def _serve(self, client: "KazooClient") -> None:
+    def _serve(self, client: KazooClient) -> None:
         while not self._loop.is_closed():
             with suppress(Empty):
                 if (next_call := self._operations.get(timeout=LOOP_CHECK_S)) is None:
@@ -124,14 +124,14 @@ class ThreadedClient:
                 except Exception as error:
                     self._call_on_loop(on_reply, error)
 
-    def _on_result(self, on_reply: Callable[[Any], None], result: "IAsyncResult[Any]") -> None:
+    def _on_result(self, on_reply: Callable[[Any], None], result: IAsyncResult[Any]) -> None:
         self._call_on_loop(on_reply, result.value if result.exception is None else result.exception)
 
     def _on_granted(self, asked_ms: int, granted_ms: int) -> None:
         self._is_granted = True
         self._call_on_loop(self._listener.on_granted, asked_ms, granted_ms)
 
-    def _on_state(self, client: "KazooClient", state: str) -> None:
+    def _on_state(self, client: KazooClient, state: str) -> None:
         if state == KazooState.CONNECTED and not self._is_granted:  # A holder could outlive a session that is shorter than its TTL.
             problem = "cannot read the granted session timeout with this version of kazoo; install kazoo 2.11"
             self._call_on_loop(self._listener.end, BadRequest(problem))
@@ -162,7 +162,7 @@ class TappedHandler:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._handler, name)
 
-    def create_connection(self, *arguments: Any, timeout: float, **options: Any) -> "TappedSocket":
+    def create_connection(self, *arguments: Any, timeout: float, **options: Any) -> TappedSocket:
         asked_ms = self._now_ms()
         self._socket = made = self._handler.create_connection(*arguments, timeout=min(timeout, CONNECT_S_MAX), **options)
         if self._is_aborted:

@@ -7,15 +7,15 @@ replaces, so a copy of an earlier request has no effect.
 import asyncio
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+lazy from kazoo.client import KazooClient
+lazy from kazoo.interfaces import IAsyncResult
 
 from quorate.primitives.backends.zookeeper.access import create_shared
 from quorate.primitives.backends.zookeeper.queue import ROOT, folder_of, list_names
 from quorate.primitives.backends.zookeeper.session import Node, ZooKeeperSession
 
-if TYPE_CHECKING:
-    from kazoo.client import KazooClient
-    from kazoo.interfaces import IAsyncResult
 with suppress(ModuleNotFoundError):  # ZooKeeperBackend reports a missing kazoo when it is created.
     from kazoo.exceptions import BadVersionError, NodeExistsError, NoNodeError, RolledBackError, SessionExpiredError
 
@@ -34,7 +34,7 @@ async def write_record(session: ZooKeeperSession, name: str, record: str, holder
     """Replaces a record if the holder's node exists, and returns whether it did. `session` is the holder's session."""
     path = folder_of(KIND, name)
 
-    def replace(current: Node | None, client: "KazooClient") -> "IAsyncResult[Any]":
+    def replace(current: Node | None, client: KazooClient) -> IAsyncResult[Any]:
         transaction = client.transaction()
         transaction.check(holder_path, ANY_VERSION)
         if current is None:

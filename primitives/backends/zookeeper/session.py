@@ -11,8 +11,10 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 from uuid import uuid4
+
+lazy from kazoo.protocol.states import ZnodeStat
 
 from quorate.clock import Cancellable, Timing, sleep, to_ms
 from quorate.errors import Unavailable
@@ -20,8 +22,6 @@ from quorate.primitives.backends.session_pool import Dependent, SessionPool
 from quorate.primitives.backends.zookeeper.client import CLOSE_S_MAX, CONNECT_S_MAX, Operation, ThreadedClient
 from quorate.tasks import BackgroundTasks
 
-if TYPE_CHECKING:
-    from kazoo.protocol.states import ZnodeStat
 with suppress(ModuleNotFoundError):  # ZooKeeperBackend reports a missing kazoo when it is created.
     from kazoo.exceptions import ConnectionLoss, KazooException, NoNodeError, OperationTimeoutError, SessionExpiredError, SessionMovedError
 
@@ -39,7 +39,7 @@ IN_FLIGHT_MAX = 64
 
 class Node(NamedTuple):
     data: bytes
-    stat: "ZnodeStat"
+    stat: "ZnodeStat"  # noqa: UP037 - keeps the import lazy
 
 
 @dataclass(slots=True, eq=False)
@@ -47,7 +47,7 @@ class ZooKeeperRequest:
     """A request to ZooKeeper. An exception is stored as the future's result, so that asyncio does not log it if it is never awaited."""
 
     operation: Operation
-    reply: "asyncio.Future[Any]"
+    reply: asyncio.Future[Any]
 
     async def result(self) -> Any:
         """Returns the result or raises the exception. Cancelling the caller does not affect the request."""
@@ -154,7 +154,7 @@ class ZooKeeperSession:
                 await self._client.stopped.wait()
 
     @contextmanager
-    def reading(self) -> Iterator["ZooKeeperSession"]:
+    def reading(self) -> Iterator[ZooKeeperSession]:
         """Marks the session as in use for the duration of the `with` block, so that the pool does not close it as idle."""
         reader = _Reader()
         self.dependents[reader] = None

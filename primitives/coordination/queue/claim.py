@@ -76,7 +76,7 @@ class Claim:
         # No other worker can have removed the job while the lease is valid, so an earlier attempt succeeded and its reply was lost.
         return self.is_valid and not final_range(result).items
 
-    def release(self, *, is_failure: bool) -> "asyncio.Task[None]":
+    def release(self, *, is_failure: bool) -> asyncio.Task[None]:
         """Puts the job back at its original position in the queue. The write runs in the background."""
 
         async def release() -> None:

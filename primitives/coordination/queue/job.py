@@ -94,7 +94,7 @@ class Job:
             raise self._loss()
         return self._token
 
-    async def __aenter__(self) -> "Job":
+    async def __aenter__(self) -> Job:
         if self._is_requeued:
             raise JobLost(
                 f"queue {self._queue.name}: cannot process a job that has already failed or been requeued; another worker may have taken it"
@@ -193,7 +193,7 @@ class Job:
         if await claim.end([*queue._layout.removal(claim.job), queue._dead_letters.insertion(letter)]):
             application_logger().warning("a job became a dead letter", queue=queue.name, number=letter.number, error=error)
 
-    async def _wait_briefly(self, recording: "asyncio.Task[None]") -> None:
+    async def _wait_briefly(self, recording: asyncio.Task[None]) -> None:
         with suppress(Busy):
             async with time_limit(self._store.timing, RECORD_S_MAX, Busy):
                 await asyncio.wait([recording])

@@ -54,7 +54,7 @@ class Put:
     id: str
     due_ms: int | None
     may_wait: bool
-    result: "asyncio.Future[None]"
+    result: asyncio.Future[None]
     is_sent: bool = False
 
     @property
@@ -90,7 +90,7 @@ class Producer:
         """Cancels the background task's wait for free space in the queue. It is None while the task is not waiting."""
 
     @classmethod
-    def of(cls, backend: KeyBackend, layout: Layout, maxsize: int, ttl: float) -> "Producer":
+    def of(cls, backend: KeyBackend, layout: Layout, maxsize: int, ttl: float) -> Producer:
         producers = backend.kept.setdefault(cls, WeakValueDictionary())
         assert isinstance(producers, WeakValueDictionary), producers
         producer: Producer = producers.setdefault((layout.name, maxsize, ttl), cls(backend, layout, maxsize, ttl))
@@ -130,7 +130,7 @@ class Producer:
             if not self._waiting and self._room_wait is not None:
                 self._room_wait.interrupt()
 
-    def _on_ended(self, task: "asyncio.Task[None]") -> None:
+    def _on_ended(self, task: asyncio.Task[None]) -> None:
         if task is self._task:
             for put in list(self._waiting):
                 kind = Uncertain if put.is_sent else Unavailable

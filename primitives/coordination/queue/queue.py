@@ -148,7 +148,7 @@ class Queue:
         due_ms = due_ms_after(self._store.timing, delay) if delay else None
         await self._producer.put(value, str(id), due_ms, timeout)
 
-    def __aiter__(self) -> "Queue":
+    def __aiter__(self) -> Queue:
         return self
 
     async def __anext__(self) -> Job:

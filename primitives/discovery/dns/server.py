@@ -137,7 +137,7 @@ class DnsServer:
         """
         return join_address(self._host, self._port)
 
-    async def __aenter__(self) -> "DnsServer":
+    async def __aenter__(self) -> DnsServer:
         await self._directory.ready()
         await self._confirm()
         self._tcp = await asyncio.start_server(self._serve, self._host, self._port)
@@ -174,7 +174,7 @@ class DnsServer:
         self._fill(response, query, size // RECORD_BYTES_MIN)
         return encode_truncated(response, size)
 
-    def _fill(self, response: "Message", query: "Message", records_max: int) -> None:
+    def _fill(self, response: Message, query: Message, records_max: int) -> None:
         if query.edns > 0:
             response.set_rcode(BADVERS)
         elif query.opcode() != QUERY:
@@ -186,7 +186,7 @@ class DnsServer:
         else:
             self._look_up(response, query.question[0], records_max)
 
-    def _look_up(self, response: "Message", question: "RRset", records_max: int) -> None:
+    def _look_up(self, response: Message, question: RRset, records_max: int) -> None:
         name = question.name
         asks_for_node = b"node" in [label.lower() for label in name.relativize(self._origin).labels[-1:]]
         age_s = self._directory.age_s
@@ -223,14 +223,14 @@ class DnsServer:
                 of_target: Records = (target.is_subdomain(self._origin) and domain.find(target)) or {}
                 response.additional += [from_rdata_list(target, ttl, of_target[each]) for each in (A, AAAA) if of_target.get(each)]
 
-    def _present(self) -> "Domain":
+    def _present(self) -> Domain:
         """Returns the current snapshot of the domain, which is rebuilt after each change."""
         services, nodes = self._directory.services, self._nodes
         if self._domain is None or self._domain.services is not services or self._domain.nodes != nodes:
             self._domain = Domain(self._origin, services, nodes, server=self._host, serial=self._directory.revision)
         return self._domain
 
-    def _ttl_of(self, name: "Name") -> int:
+    def _ttl_of(self, name: Name) -> int:
         labels = name.relativize(self._origin).canonicalize().labels
         if labels[-1:] == (b"_tcp",):
             labels = tuple(label[1:] for label in labels[:-1])
@@ -291,7 +291,7 @@ class Datagrams(asyncio.DatagramProtocol):
             self._transport.sendto(answer, address)
 
 
-def encode_truncated(response: "Message", size: int) -> bytes:
+def encode_truncated(response: Message, size: int) -> bytes:
     """Encodes a response within `size` bytes.
 
     If the response is too large, the additional records are dropped first. If it is still too large, the answers are truncated and the TC

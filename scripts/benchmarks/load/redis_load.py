@@ -16,7 +16,7 @@ KEYS = [key(number).encode() for number in range(KEY_COUNT)]
 
 
 class Redis:
-    def __init__(self, client: "redis.asyncio.Redis") -> None:
+    def __init__(self, client: redis.asyncio.Redis) -> None:
         self._client = client
 
     async def write(self, number: int) -> object:

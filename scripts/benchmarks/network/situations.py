@@ -34,7 +34,7 @@ FIREWALL_IDLE_S = 35
 
 @dataclass(frozen=True, slots=True)
 class Situation:
-    act: Callable[["Scene"], Awaitable[float]]
+    act: Callable[[Scene], Awaitable[float]]
     delays_ms: dict[str, float] = field(default_factory=dict)
     settings: dict[str, object] = field(default_factory=dict)
     """The settings in which Quorate's nodes differ from the defaults."""

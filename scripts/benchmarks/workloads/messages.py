@@ -37,7 +37,7 @@ class Memory(DecidingResource):
 
     async def open(self, coordinator: str) -> None: ...
 
-    async def begin(self, branch: BranchId, *, timeout: float) -> "MemoryWork":
+    async def begin(self, branch: BranchId, *, timeout: float) -> MemoryWork:
         return MemoryWork()
 
     async def finish(self, branch: BranchId, *, commit: bool, details: Mapping[str, str | int]) -> BranchResult:

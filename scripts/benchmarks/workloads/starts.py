@@ -26,12 +26,12 @@ POLL_S = 0.05
 READY_TIMEOUT_S = 60.0
 
 
-def spawn(command: list[str], checkout: Checkout, directory: Path) -> "subprocess.Popen[bytes]":
+def spawn(command: list[str], checkout: Checkout, directory: Path) -> subprocess.Popen[bytes]:
     with (directory / "output").open("wb") as output:
         return subprocess.Popen(command, cwd=directory, env=checkout.environment, stdout=output, stderr=output)
 
 
-def wait_for_cpu_s(process: "subprocess.Popen[bytes]") -> float:
+def wait_for_cpu_s(process: subprocess.Popen[bytes]) -> float:
     """Waits for the process to exit and returns its user plus system time."""
     _, status, usage = os.wait4(process.pid, 0)
     process.returncode = os.waitstatus_to_exitcode(status)

@@ -15,6 +15,7 @@ from itertools import count
 from pathlib import Path
 from random import Random
 from typing import NamedTuple
+lazy import fcntl
 
 from quorate.clock import monotonic, sleep_blocking
 from quorate.cluster.replicated_log import DEFAULT_GROUP
@@ -170,8 +171,6 @@ def _batch_bodies(path: Path) -> list[tuple[int, int]]:
 def _main(name: str, fault_id: str, seed: str) -> None:
     """Runs one operation in a container and prints its outcome. The end of standard input makes an operation stop waiting."""
     assert sys.platform == "linux"
-    import fcntl  # Windows, which also imports this module, lacks it.
-
     disk = Disk(Path(os.environ["QUORATE_DATA"]), fault_id, int(seed), lambda: not select.select([sys.stdin], [], [], 0)[0])
     operation = globals()[name]
     try:

@@ -35,7 +35,7 @@ Operation = Callable[[Disk], str]
 
 
 class CloneProcess(NamedTuple):
-    process: "subprocess.Popen[bytes]"
+    process: subprocess.Popen[bytes]
     log: Path
 
 

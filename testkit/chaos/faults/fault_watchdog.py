@@ -8,7 +8,6 @@ import asyncio
 import signal
 import subprocess
 import sys
-from typing import TYPE_CHECKING
 
 from quorate.clock import monotonic
 from quorate.errors import QuorateError
@@ -16,9 +15,9 @@ from quorate.testkit.chaos.faults.injection import Injection, finish_in_thread
 from quorate.testkit.chaos.faults.kinds import Kill, LostWrites, Restart, Stop, WipeDisk
 from quorate.testkit.chaos.faults.pause_watchdog import spawn
 from quorate.testkit.chaos.faults.vocabulary import parse
-
-if TYPE_CHECKING:
-    from quorate.cluster.targets import Target
+lazy from quorate.cluster.targets import Target
+lazy from quorate.testkit.chaos.faults.injector import FaultInjector
+lazy from quorate.testkit.chaos.target_options import reopen
 
 RELEASED = b"over"
 """The message that tells a FaultWatchdog that there is nothing left to do."""
@@ -31,7 +30,7 @@ END_TIMEOUT_S, RETRY_S = 600.0, 1.0
 class FaultWatchdog:
     """Starts a child process that ends a fault on behalf of the current process if the current process is killed."""
 
-    def __init__(self, cluster: "Target") -> None:
+    def __init__(self, cluster: Target) -> None:
         self._cluster = cluster
         self._process: subprocess.Popen[bytes] | None = None
 
@@ -58,10 +57,6 @@ def _watch(id: str, text: str, seed: str, joined_nodes: str, *options: str) -> N
 
 
 async def _end_fault(options: tuple[str, ...], injection: Injection) -> None:
-    # These slow imports are deferred, because most watchdogs exit without acting, and the parent command waits for them to exit.
-    from quorate.testkit.chaos.faults.injector import FaultInjector
-    from quorate.testkit.chaos.target_options import reopen
-
     await asyncio.sleep(SETTLE_S)
     cluster = reopen(options)
     if isinstance(injection.fault, Kill | Stop | LostWrites | WipeDisk):

@@ -59,7 +59,7 @@ class Injection:
     """The time by which the fault had taken effect on all of its nodes and links."""
     links: tuple[str, ...] = ()
     """The affected links, such as `n1>n2`. It is empty for a node fault."""
-    took_over: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    took_over: Mapping[str, tuple[str, ...]] = frozendict()
     """The links on which this fault replaced an older fault, keyed by the ID of the older fault."""
     ended_ns: int | None = None
     """The time at which `FaultInjector.end` finished with the fault, or None until then."""

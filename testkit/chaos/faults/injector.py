@@ -121,7 +121,7 @@ class FaultInjector:
         self._observer = FaultObserver(cluster, self._proxy, self._ledger.record)
         self._is_watching = False
 
-    async def __aenter__(self) -> "FaultInjector":
+    async def __aenter__(self) -> FaultInjector:
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:

@@ -483,7 +483,7 @@ class Mix(LinkFault):
         return merged
 
     @classmethod
-    def of(cls, parts: Sequence[Fault]) -> "Mix":
+    def of(cls, parts: Sequence[Fault]) -> Mix:
         """Combines faults into a mix. Raises NotAFault if they cannot act on one link at the same time."""
         per_link: list[PerLinkFault] = []
         for part in parts:

@@ -56,7 +56,7 @@ class ProxyClient:
         self.address = address
         self._session: aiohttp.ClientSession | None = None
 
-    async def __aenter__(self) -> "ProxyClient":
+    async def __aenter__(self) -> ProxyClient:
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:

@@ -12,15 +12,13 @@ import subprocess
 import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from quorate.cluster.targets.records import LocalError, Process
+lazy from quorate.cluster.targets import Target
+lazy from quorate.testkit.chaos.target_options import reopen
 
-if TYPE_CHECKING:
-    from quorate.cluster.targets import Target
 
-
-def spawn(module: str, target: "Target", *words: str) -> subprocess.Popen[bytes]:
+def spawn(module: str, target: Target, *words: str) -> subprocess.Popen[bytes]:
     """Runs a watchdog module in a new session, so that Ctrl-C in the terminal does not stop it. The target's options follow `words`."""
     return subprocess.Popen(
         [sys.executable, "-m", module, *words, *target.options],
@@ -35,7 +33,7 @@ def spawn(module: str, target: "Target", *words: str) -> subprocess.Popen[bytes]
 class PauseWatchdog:
     """Resumes the current processes of the given nodes. It never signals a process that was started later."""
 
-    def __init__(self, target: "Target", names: Sequence[str], ttl_s: float) -> None:
+    def __init__(self, target: Target, names: Sequence[str], ttl_s: float) -> None:
         self._target = target
         self._identities = {name: target.process(name).identity for name in names}
         self._process = spawn(__name__, target, f"{ttl_s:.3f}", json.dumps(self._identities))
@@ -52,7 +50,7 @@ class PauseWatchdog:
         self._process.communicate()
 
 
-def _resume(target: "Target", identities: Mapping[str, str]) -> None:
+def _resume(target: Target, identities: Mapping[str, str]) -> None:
     for name, identity in identities.items():
         if target.process(name) == Process("paused", identity):
             with suppress(LocalError):  # The process has just exited.
@@ -62,8 +60,6 @@ def _resume(target: "Target", identities: Mapping[str, str]) -> None:
 def _watch(seconds: str, identities: str, *options: str) -> None:
     if os.read(sys.stdin.fileno(), 1):
         select.select([sys.stdin.fileno()], [], [], float(seconds))
-    from quorate.testkit.chaos.target_options import reopen
-
     _resume(reopen(options), json.loads(identities))
 
 

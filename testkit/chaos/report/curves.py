@@ -85,7 +85,7 @@ class Bins:
     all: list[Bin]
 
     @classmethod
-    def of(cls, record: RunRecord) -> "Bins":
+    def of(cls, record: RunRecord) -> Bins:
         buckets = ceil(record.duration_ms / BUCKET_MS)
         together = ceil(buckets / BINS_MAX)
         length_ms = together * BUCKET_MS

@@ -1,11 +1,12 @@
 """The workloads of chaos runs: the built-in ones, and those that installed services add with `Service.workloads`."""
 
-from typing import TYPE_CHECKING
-
 from quorate.errors import BadRequest
-
-if TYPE_CHECKING:
-    from quorate.testkit.chaos.workloads.workload import Workload
+lazy from quorate.cluster.etcd.service import MISSING_EXTRA, has_extra
+lazy from quorate.cluster.node.services import installed_services
+lazy from quorate.testkit.chaos.workloads import load, primitives, workload
+lazy from quorate.testkit.chaos.workloads.etcd import EtcdWorkload
+lazy from quorate.testkit.chaos.workloads.transactions import bank, lists, modes
+lazy from quorate.testkit.chaos.workloads.workload import Workload
 
 KEYS = "keys"
 """The name of the default workload."""
@@ -15,10 +16,6 @@ ETCD = "etcd"
 
 def available() -> dict[str, type]:
     """Returns the workload classes by name, except that of `ETCD`."""
-    from quorate.cluster.node.services import installed_services
-    from quorate.testkit.chaos.workloads import load, primitives
-    from quorate.testkit.chaos.workloads.transactions import bank, lists, modes
-
     found: dict[str, type] = {
         KEYS: load.KeysWorkload,
         "locks": primitives.LocksWorkload,
@@ -34,16 +31,11 @@ def available() -> dict[str, type]:
     return found
 
 
-def named(name: str) -> "type[Workload]":
+def named(name: str) -> type[Workload]:
     """Returns the workload class with the given name. For an unknown name, raises BadRequest with a list of the available workloads."""
-    from quorate.cluster.etcd.service import MISSING_EXTRA, has_extra
-    from quorate.testkit.chaos.workloads import workload
-
     if name == ETCD:
         if not has_extra():
             raise BadRequest(MISSING_EXTRA)
-        from quorate.testkit.chaos.workloads.etcd import EtcdWorkload
-
         return EtcdWorkload
     found = available()
     if name not in found:

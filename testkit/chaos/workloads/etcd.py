@@ -89,7 +89,7 @@ class EtcdWorkload(ClientTasks):
         self._clients.append(EtcdClient(host, port, tls=self._tls, user=user, password=password, requires_leader=requires_leader))
         return self._clients[-1]
 
-    def _watcher(self, home: str, prefix: str) -> "_Watcher":
+    def _watcher(self, home: str, prefix: str) -> _Watcher:
         name = f"{home} {prefix.removeprefix(self.prefix) or 'all'}"
         clients = {node: self._client(node, requires_leader=True) for node in self._addresses}
         return _Watcher(name, prefix.encode(), clients, home, self._recorder, Random(f"{self._seed}/watcher {name}"))
@@ -97,7 +97,7 @@ class EtcdWorkload(ClientTasks):
     def _key(self, name: str, round_index: int | None = None) -> bytes:
         return f"{self.prefix}{name}.{round_at(self._clock) if round_index is None else round_index}".encode()
 
-    async def __aenter__(self) -> "EtcdWorkload":
+    async def __aenter__(self) -> EtcdWorkload:
         try:
             for name, watchers in self._watchers.items():
                 revision = await self._wait_for_port(name)

@@ -61,7 +61,7 @@ class KeysWorkload(ClientTasks):
         self._workers: list[_Worker] = []
         self.compactor: Compactor
 
-    async def __aenter__(self) -> "KeysWorkload":
+    async def __aenter__(self) -> KeysWorkload:
         everywhere = list(self._addresses.values())
         kind = Client if self._load.exactly_once else NaiveClient
         for address in everywhere:

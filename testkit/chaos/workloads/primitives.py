@@ -75,7 +75,7 @@ class PrimitivesWorkload(ClientTasks):
         endpoints = [address, *self._addresses.values()]
         return Client(endpoints, only_given=True) if self.owns_cluster else _LeaseTrackingClient(endpoints, self._lease_ids)
 
-    async def __aenter__(self) -> "PrimitivesWorkload":
+    async def __aenter__(self) -> PrimitivesWorkload:
         async with AsyncExitStack() as entered:
             for name, address in self._addresses.items():
                 self._backends[name] = await entered.enter_async_context(self._connect(address))

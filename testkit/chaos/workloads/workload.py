@@ -75,7 +75,7 @@ class Workload(ABC):
         self._seed = seed
 
     @abstractmethod
-    async def __aenter__(self) -> "Workload":
+    async def __aenter__(self) -> Workload:
         """Connects the clients."""
 
     @abstractmethod

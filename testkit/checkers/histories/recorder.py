@@ -67,13 +67,13 @@ class Recorder:
         self._line({"quorate": "history", "version": VERSION, **header, "facts": others})
         call_in_forked_child(self)
 
-    def __enter__(self) -> "Recorder":
+    def __enter__(self) -> Recorder:
         return self
 
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def client(self) -> "RecordedProcess":
+    def client(self) -> RecordedProcess:
         """Creates a logical client, which histories call a process, with an unused process number.
 
         Returns:

@@ -16,7 +16,7 @@ operation.
 """
 
 
-NEVER: Hashable = object()
+NEVER = sentinel("NEVER")
 """A sentinel state that `Model.step` returns if an operation is illegal now and can never become legal. It makes the search backtrack
 immediately.
 

@@ -76,7 +76,7 @@ class PartiallyOrderedQueue(NamedTuple):
     def values(self) -> tuple[Hashable, ...]:
         return tuple(entry.value for entry in self.entries)
 
-    def _enqueue(self, operation: Operation) -> "PartiallyOrderedQueue":
+    def _enqueue(self, operation: Operation) -> PartiallyOrderedQueue:
         if operation.outcome is not Outcome.OK and operation.argument not in self.observed:
             return self
         returned = operation.returned if operation.outcome is Outcome.OK else None

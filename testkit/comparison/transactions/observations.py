@@ -37,7 +37,7 @@ class AccountObserver:
         self._engines = [create_async_engine(url, isolation_level="AUTOCOMMIT") for url in self.urls]
 
     @classmethod
-    async def create(cls, server: Server, account_count: int = ACCOUNTS) -> "AccountObserver":
+    async def create(cls, server: Server, account_count: int = ACCOUNTS) -> AccountObserver:
         """Creates the two databases with their accounts."""
         names = [await server.new_database() for _ in range(2)]
         for name in names:

@@ -66,10 +66,10 @@ class Counts:
     def total(self) -> int:
         return self.messages.total()
 
-    def copy(self) -> "Counts":
+    def copy(self) -> Counts:
         return Counts(self.messages.copy(), self.bytes, self.fsyncs)
 
-    def since(self, before: "Counts") -> "Counts":
+    def since(self, before: Counts) -> Counts:
         return Counts(self.messages - before.messages, self.bytes - before.bytes, self.fsyncs - before.fsyncs)
 
 

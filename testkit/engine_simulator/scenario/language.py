@@ -18,7 +18,7 @@ class ExpectationFailed(ValueError):
     """
 
 
-VerbFunction = Callable[[ScenarioContext, "Arguments"], None]
+type VerbFunction = Callable[[ScenarioContext, Arguments], None]
 
 
 @dataclass(frozen=True, slots=True)

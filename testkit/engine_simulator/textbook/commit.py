@@ -36,7 +36,7 @@ MESSAGES = {kind: type(kind.name.title().replace("_", ""), (CommitMessage,), {"k
 class NodeWorld(CommitSimulation):
     """One node's view of the transaction. It has the node's timers, and hands the node's messages to the simulated network."""
 
-    def __init__(self, core: "CommitNode", *, phases: int, needs_majority: bool) -> None:
+    def __init__(self, core: CommitNode, *, phases: int, needs_majority: bool) -> None:
         names = {core.node, *core.configuration.names} - {FIRST}
         super().__init__(sorted(names), phases=phases, needs_majority=needs_majority)
         self._core = core

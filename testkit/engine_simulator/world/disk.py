@@ -87,7 +87,7 @@ class LogContents:
         for entry in batch.entries:
             entries[entry.index] = entry
 
-    def copy(self) -> "LogContents":
+    def copy(self) -> LogContents:
         other = LogContents()
         other.promise, other.snapshot, other.entries = self.promise, self.snapshot, dict(self.entries)
         return other

@@ -86,7 +86,7 @@ class Network:
             link = self._links[pair] = Link(link_key(self._seed, source, destination), self._rule)
         return link
 
-    def transport(self, source: NodeId) -> "SimulatedTransport":
+    def transport(self, source: NodeId) -> SimulatedTransport:
         """Returns the transport through which `source` sends."""
         return SimulatedTransport(self, source)
 

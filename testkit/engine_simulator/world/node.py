@@ -51,16 +51,16 @@ class Host(Protocol):
     trace: Trace
     coverage: Coverage
     rng: Random
-    nodes: dict[NodeId, "Node"]
+    nodes: dict[NodeId, Node]
     allows_sleep: bool
     machine: MakeMachine
     """Creates an empty replicated state."""
 
     def options_of(self, name: NodeId) -> object: ...
 
-    def crash(self, node: "Node") -> None: ...
+    def crash(self, node: Node) -> None: ...
 
-    def transfer(self, source: "Node", transfer: Transfer, image: Image) -> None: ...
+    def transfer(self, source: Node, transfer: Transfer, image: Image) -> None: ...
 
 
 class Node(ObservedNode):

@@ -82,7 +82,7 @@ class Rule:
     """If this is not 0, the faults apply only to the first frames of each type in each term, and this value is the number of
     those frames.
     """
-    other: "Rule | None" = None
+    other: Rule | None = None
     """The faults for the frames that the `only` and `first` fields exclude. If this is None, those frames pass without delay."""
     plain: bool = field(init=False, compare=False, repr=False)
     """True if the `decide` function alone determines how a frame is delivered, so that no state from earlier frames is needed."""

@@ -142,7 +142,7 @@ class FaultPayload(Payload):
     reset_after_ms: Ms | None = None
 
     @model_validator(mode="after")
-    def _is_consistent(self) -> "FaultPayload":
+    def _is_consistent(self) -> FaultPayload:
         if (self.links is None) == (self.shape is None):
             raise ValueError('a fault must have exactly one of the fields "links" and "shape"')
         if self.links is not None and self.fault(Mode.MESSAGE).is_none:

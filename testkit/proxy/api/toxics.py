@@ -115,7 +115,7 @@ class ToxicPayload(BaseModel):
         return stream.lower() if isinstance(stream, str) else stream
 
     @model_validator(mode="after")
-    def _known(self) -> "ToxicPayload":
+    def _known(self) -> ToxicPayload:
         if self.type not in KINDS:
             raise ValueError(f"invalid toxic type {self.type!r}; the types are {', '.join(KINDS)}")
         KINDS[self.type].model_validate(self.attributes)

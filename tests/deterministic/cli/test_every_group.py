@@ -24,7 +24,7 @@ class Cluster:
     async def status(self) -> Status:
         return Status(self.names)
 
-    def group(self, name: str) -> "Group":
+    def group(self, name: str) -> Group:
         return Group(self, name)
 
 

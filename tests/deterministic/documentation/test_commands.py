@@ -75,14 +75,14 @@ runs them.
 """
 
 
-def commands(command: "Command", path: str) -> Iterator[tuple[str, "Command"]]:
+def commands(command: Command, path: str) -> Iterator[tuple[str, Command]]:
     """This command and those below it, in the order of the help."""
     yield path, command
     for name, below in getattr(command, "commands", {}).items():
         yield from commands(below, f"{path} {name}")
 
 
-def usage(path: str, command: "Command") -> str:
+def usage(path: str, command: Command) -> str:
     words = [path]
     for argument in command.params:
         if argument.param_type_name == "argument":
@@ -91,7 +91,7 @@ def usage(path: str, command: "Command") -> str:
     return " ".join(words)
 
 
-def row(option: "Parameter", path: str, described: dict[tuple[str, str], str]) -> str:
+def row(option: Parameter, path: str, described: dict[tuple[str, str], str]) -> str:
     """One option. `described` maps each option that the page has described so far to its command."""
     names = ", ".join(f"`{name}`" for name in option.opts)
     text = " ".join(option.help.split())
@@ -103,7 +103,7 @@ def row(option: "Parameter", path: str, described: dict[tuple[str, str], str]) -
     return f"| {' | '.join(cell.replace('|', chr(92) + '|') for cell in cells)} |\n"
 
 
-def description(path: str, command: "Command") -> str:
+def description(path: str, command: Command) -> str:
     """The help without what the manual says elsewhere. Its first example stays if it shows more than the heading does."""
     subcommands = tuple(f"{path} {name}" for name in getattr(command, "commands", ()))
     text = WRAPPER_EXIT_CODES.sub("", (command.help or "").strip())
@@ -118,7 +118,7 @@ def description(path: str, command: "Command") -> str:
     return "\n\n".join([summary, *paragraphs])
 
 
-def section(path: str, command: "Command", described: dict[tuple[str, str], str]) -> str:
+def section(path: str, command: Command, described: dict[tuple[str, str], str]) -> str:
     """One command: what it does, an example, and the options that are its own."""
     options = [option for option in command.params if option.param_type_name == "option" and not option.hidden]
     own = [row(option, path, described) for option in options if option.name != "help" and (option.name, option.help) not in SHARED]
@@ -126,7 +126,7 @@ def section(path: str, command: "Command", described: dict[tuple[str, str], str]
     return text + ("\n| Option | Description |\n|---|---|\n" + "".join(own) if own else "")
 
 
-def is_only_a_heading(command: "Command") -> bool:
+def is_only_a_heading(command: Command) -> bool:
     """True for a group that does nothing itself, and whose help is a summary of the subcommands that follow it."""
     is_passive = hasattr(command, "commands") and not getattr(command, "invoke_without_command", False)
     return is_passive and "\n\n" not in EXAMPLES.sub("", (command.help or "").strip())
@@ -183,7 +183,7 @@ def shell_lines() -> Iterator[str]:
             yield re.sub(r"\$\(.*?\)", "1", example)
 
 
-def parse(words: list[str], command: "Command", context: "Context | None", name: str) -> None:
+def parse(words: list[str], command: Command, context: Context | None, name: str) -> None:
     """Parses a command as the command line does, without running it. An invalid command yields its error."""
     if not hasattr(command, "get_command"):
         command.make_context(name, words, parent=context)

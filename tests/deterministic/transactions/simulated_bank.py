@@ -22,7 +22,7 @@ QUIET_NS = 120 * SECOND
 class Teller:
     """One process: it moves money until it is killed."""
 
-    def __init__(self, bank: "Bank", name: str) -> None:
+    def __init__(self, bank: Bank, name: str) -> None:
         self.bank = bank
         client, self.process = bank.cluster.client(name)
         self.rng = Random(f"{bank.seed}/{name}")

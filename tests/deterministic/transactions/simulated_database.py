@@ -162,7 +162,7 @@ class SimulatedDatabase(DecidingResource, UndoingResource):
 
     # XA and local sessions
 
-    async def begin(self, branch: BranchId, *, timeout: float) -> "Session":
+    async def begin(self, branch: BranchId, *, timeout: float) -> Session:
         tables.check_branch(branch)
         return Session(self, await self.connect("begin"), branch)
 

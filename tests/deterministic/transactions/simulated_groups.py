@@ -31,7 +31,7 @@ QUIET_NS = 60 * SECOND
 class Caller:
     """One process, until it is killed."""
 
-    def __init__(self, world: "World", name: str) -> None:
+    def __init__(self, world: World, name: str) -> None:
         self.world = world
         client, self.process = world.cluster.client(name)
         self.rng = Random(f"{world.seed}/{name}")
@@ -98,7 +98,7 @@ class Recorded:
         self._recorded = recorded
         self._deal = caller.tx.begin(timeout=caller.rng.choice((1, 3, 10)))
 
-    async def __aenter__(self) -> "Recorded":
+    async def __aenter__(self) -> Recorded:
         await self._deal.__aenter__()
         return self
 

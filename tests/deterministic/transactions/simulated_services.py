@@ -99,7 +99,7 @@ class Order:
 class Actor:
     """A simulated process. `faults` holds what happens when the process first reaches a point such as "ledger finish"."""
 
-    def __init__(self, world: "World", name: str) -> None:
+    def __init__(self, world: World, name: str) -> None:
         self.world = world
         self.name = name
         self.client, self.process = world.cluster.client(name)
@@ -109,7 +109,7 @@ class Actor:
     def make_id(self, size: int) -> str:
         return self.rng.randbytes(size).hex()
 
-    def start[T](self, work: Coroutine[Any, Any, T]) -> "asyncio.Task[T]":
+    def start[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         self.world.tasks.append(task := self.process.spawn(work))
         return task
 
@@ -139,7 +139,7 @@ class Actor:
 class Application(Actor):
     """A process of a service. The actions of release 1 have cancel handlers, and release 2 adds confirm handlers."""
 
-    def __init__(self, world: "World", service: str, release: int) -> None:
+    def __init__(self, world: World, service: str, release: int) -> None:
         super().__init__(world, f"{service}-{release}-{len(world.applications)}")
         self.service, self.release = service, release
         self.wall_clock_offset_ms = 0
@@ -240,7 +240,7 @@ class Application(Actor):
 class Operator(Actor):
     """Calls a node's HTTP handlers without sockets."""
 
-    def __init__(self, world: "World") -> None:
+    def __init__(self, world: World) -> None:
         super().__init__(world, "operator")
         self.log = Administration(self.client, self.make_id)
         host = world.cluster.hosts["n1"]

@@ -36,7 +36,7 @@ class Recorder:
         machine.version = machine.earlier_versions.get(3, 0)
         self.lines: list[str] = []
 
-    def group(self, name: str) -> "Recorder":
+    def group(self, name: str) -> Recorder:
         return self
 
     async def call(self, method: str, command: bytes = b"", **options: object) -> object:

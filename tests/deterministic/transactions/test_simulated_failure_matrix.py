@@ -86,7 +86,7 @@ class FaultyWork(MemoryWork):
 class Application:
     """A simulated process that has declared both databases."""
 
-    def __init__(self, bank: "Bank", name: str, faults: dict[str, Fault]) -> None:
+    def __init__(self, bank: Bank, name: str, faults: dict[str, Fault]) -> None:
         client, self.process = bank.cluster.client(name)
         rng = Random(name)
         self.tx = Coordinator(client, make_id=lambda size: rng.randbytes(size).hex(), service="shop")

@@ -93,7 +93,7 @@ class Opened(NamedTuple):
 class Phone:
     """One tab, driven by the DevTools protocol: JSON messages on two pipes, each ended by a zero byte."""
 
-    def __init__(self, chromium: "subprocess.Popen[bytes]") -> None:
+    def __init__(self, chromium: subprocess.Popen[bytes]) -> None:
         self._chromium = chromium
         self._last_id = 0
         self._session: dict[str, str] = {}

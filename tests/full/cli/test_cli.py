@@ -33,7 +33,7 @@ def started(own: Terminal) -> Terminal:
     return own
 
 
-def read_until(process: "subprocess.Popen[str]", words: str) -> str:
+def read_until(process: subprocess.Popen[str], words: str) -> str:
     assert process.stdout is not None
     seen = ""
     for line in process.stdout:

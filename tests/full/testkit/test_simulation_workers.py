@@ -25,12 +25,12 @@ def alive(pid: int) -> bool:
         return False
 
 
-def start_many() -> "subprocess.Popen[str]":
+def start_many() -> subprocess.Popen[str]:
     words = [sys.executable, "-m", "quorate.cli.main", "sim", "--seeds", "1000000", "--workers", "2", "--steps", "200"]
     return subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
 
 
-def workers_of(command: "subprocess.Popen[str]") -> list[int]:
+def workers_of(command: subprocess.Popen[str]) -> list[int]:
     """Waits for and returns the child processes: the workers, and a helper process of multiprocessing."""
     wait_until(lambda: len(children(command.pid)) > 1, "workers run")
     return children(command.pid)

@@ -161,5 +161,5 @@ def test_the_status_is_available_as_json() -> None:
 def test_an_event_is_printed_on_one_line() -> None:
     event = {"event": "healed", "number": 7, "time_ns": 1_500_000_000, "id": "cut-1", "links": ["n1>n2", "n2>n1"]}
 
-    assert "7        1.500 healed  id=cut-1  links=n1>n2,n2>n1" == event_line(event, json=False)
-    assert event == json.loads(event_line(event, json=True))
+    assert "7        1.500 healed  id=cut-1  links=n1>n2,n2>n1" == event_line(event, is_json=False)
+    assert event == json.loads(event_line(event, is_json=True))

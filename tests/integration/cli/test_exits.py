@@ -138,7 +138,7 @@ def test_every_command_shows_how_it_is_used(quorate: Command) -> None:
         assert "Example" in ran.out, words
 
 
-def with_package(folder: Path, text: str, group: str, point: str, *words: str) -> "subprocess.CompletedProcess[str]":
+def with_package(folder: Path, text: str, group: str, point: str, *words: str) -> subprocess.CompletedProcess[str]:
     """A command where a package is installed that has this entry point."""
     install(folder, "greeting", text, {group: {"hello": point}})
     command = [sys.executable, "-m", "quorate.cli.main", *words]
@@ -185,7 +185,7 @@ def test_numbers_are_right_aligned() -> None:
     assert "NAME   N\na     10\nlong   9" == plain_table([Column("NAME"), Column("N", number=True)], [["a", "10"], ["long", "9"]])
 
 
-def _command(*words: str, **more: object) -> "subprocess.CompletedProcess[bytes]":
+def _command(*words: str, **more: object) -> subprocess.CompletedProcess[bytes]:
     """Runs the command in its own process, because these tests concern what a process inherits."""
     return subprocess.run([sys.executable, "-m", "quorate.cli.main", *words], stderr=subprocess.PIPE, check=False, **more)  # type: ignore[call-overload, no-any-return]
 

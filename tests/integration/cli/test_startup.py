@@ -16,7 +16,7 @@ from tests.support.waiting import PATIENCE_S
 GET = ("-m", "quorate.cli.main", "get", "k", "--endpoints", reserved_address(), "--timeout", "0.01")
 
 
-def run(*words: str, path: Path | None = None) -> "subprocess.CompletedProcess[str]":
+def run(*words: str, path: Path | None = None) -> subprocess.CompletedProcess[str]:
     environment = {**os.environ, "PYTHONPATH": str(path)} if path else None
     return subprocess.run([sys.executable, *words], capture_output=True, text=True, check=False, env=environment)
 

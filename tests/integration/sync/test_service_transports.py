@@ -29,7 +29,7 @@ BROKEN = (httpx.TransportError, requests.RequestException)
 class Handler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
     disable_nagle_algorithm = True
-    server: "Instance"
+    server: Instance
 
     def do_GET(self) -> None:
         self.read_body()

@@ -95,12 +95,12 @@ class Served:
             for peer in [None, *self.port._peers]:
                 await self.budgets.scheduler.turn(peer)
 
-    async def grpc(self, window_bytes: int = WINDOW_BYTES_MAX) -> "RawGrpc":
+    async def grpc(self, window_bytes: int = WINDOW_BYTES_MAX) -> RawGrpc:
         client = await RawGrpc.connect(self.address, window_bytes)
         self.closers.append(client.close)
         return client
 
-    async def http(self) -> "RawHttp":
+    async def http(self) -> RawHttp:
         client = RawHttp(*await open_connection(self.address))
         self.closers.append(client.close)
         return client
@@ -203,7 +203,7 @@ class RawGrpc:
         self.is_closed = False
 
     @classmethod
-    async def connect(cls, address: str, window_bytes: int = WINDOW_BYTES_MAX) -> "RawGrpc":
+    async def connect(cls, address: str, window_bytes: int = WINDOW_BYTES_MAX) -> RawGrpc:
         """Connects with the given window for each stream, and with the largest window for the connection unless that is the default."""
         client = cls(*await open_connection(address))
         client.send(PREFACE, SettingsFrame(settings={SettingsFrame.INITIAL_WINDOW_SIZE: window_bytes}))

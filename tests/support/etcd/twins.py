@@ -106,7 +106,7 @@ class Twins:
         if "header" in await self.call("Compact", {"revision": revision, "physical": True}):
             self.compacted = revision
 
-    def start(self, method: str, request: Fields) -> "TwinStream":
+    def start(self, method: str, request: Fields) -> TwinStream:
         return TwinStream((method, request), [caller.start(method, request) for caller in self.callers])
 
 

@@ -26,10 +26,10 @@ class Cost:
     entries: float = 0
     """Log entries, or the backend's closest equivalent."""
 
-    def __sub__(self, other: "Cost") -> "Cost":
+    def __sub__(self, other: Cost) -> Cost:
         return Cost(self.requests - other.requests, self.bytes - other.bytes, self.entries - other.entries)
 
-    def per(self, count: int) -> "Cost":
+    def per(self, count: int) -> Cost:
         return Cost(self.requests / count, self.bytes / count, self.entries / count)
 
 

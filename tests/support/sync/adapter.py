@@ -124,7 +124,7 @@ class Adapted:
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         await self._blocks.pop(asyncio.current_task()).end(error)
 
-    def leading(self, function: Callable) -> "Adapted":
+    def leading(self, function: Callable) -> Adapted:
         loop = asyncio.get_running_loop()
 
         def lead(term: sync.LeaderTerm) -> None:

@@ -41,7 +41,7 @@ class Account(Base):
     __tablename__ = "account"
     id: Mapped[int] = mapped_column(primary_key=True, autoincrement=False)
     balance: Mapped[int]
-    entries: Mapped[list["Entry"]] = relationship(back_populates="account", order_by="Entry.id")
+    entries: Mapped[list[Entry]] = relationship(back_populates="account", order_by="Entry.id")
 
 
 class Entry(Base):

@@ -47,7 +47,7 @@ class MemoryDatabase(ResourceManager):
         if self.server.coordinator != coordinator:
             raise BadRequest(f"{self.name} belongs to the coordinator {self.server.coordinator}")
 
-    async def begin(self, branch: BranchId, *, timeout: float) -> "MemoryWork":
+    async def begin(self, branch: BranchId, *, timeout: float) -> MemoryWork:
         await self._trip()
         self.works.append(MemoryWork(self, branch))
         return self.works[-1]
@@ -86,7 +86,7 @@ class MemoryWork(Work):
         self._writes: dict[str, int] = {}
 
     @property
-    def session(self) -> "MemoryWork":
+    def session(self) -> MemoryWork:
         return self
 
     async def read(self, key: str) -> int:

@@ -127,7 +127,7 @@ class CompensableAction[**P, T](Action[P, T], HostedAction):
     """An action that takes effect immediately. The log stores its arguments for the confirm and cancel handlers."""
 
     _is_logged_as_step = False
-    """True if the log stores the branches as saga steps, which are the only actions that a leader of release 0.4 compensates in turn."""
+    """True if the log stores the branches as saga steps, which name no database."""
 
     def __init__(self, name: str, function: Callable[..., Awaitable[T]] | Callable[..., T], current: Callable[[], ActionHost]) -> None:
         super().__init__(name, function, current)

@@ -83,7 +83,7 @@ class Function[T]:
 
     async def call(
         self,
-        args: "tuple[object, ...] | list[object]",
+        args: tuple[object, ...] | list[object],
         kwargs: dict[str, object],
         *,
         timeout_s: float | None = None,

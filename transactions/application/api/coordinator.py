@@ -12,7 +12,11 @@ from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
 from functools import partial
 from secrets import token_hex
 from types import TracebackType
-from typing import TYPE_CHECKING, Concatenate, Literal, Protocol, Unpack, overload
+from typing import Concatenate, Literal, Protocol, Unpack, overload
+
+lazy from aiohttp.typedefs import Middleware
+lazy from sqlalchemy.engine import URL
+lazy from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 
 from quorate.cluster.client import Client, connect
 from quorate.cluster.replicated_log import DEFAULT_GROUP
@@ -26,7 +30,7 @@ from quorate.transactions.application.core.branches import SUFFIX_BYTES
 from quorate.transactions.application.core.current import current_host, decided_owner, owning_life_cycle
 from quorate.transactions.application.core.events import Observer, TransactionEvent
 from quorate.transactions.application.core.host import ActionHost
-from quorate.transactions.application.core.http import HTTPX, Middleware, aiohttp_client, aiohttp_server
+from quorate.transactions.application.core.http import HTTPX, aiohttp_client, aiohttp_server
 from quorate.transactions.application.core.joining import JoinedTransaction
 from quorate.transactions.application.core.outcomes import find_outcome
 from quorate.transactions.application.core.participants import Participants
@@ -47,14 +51,12 @@ from quorate.transactions.model.log import CALL_TIMEOUT_S, CoordinatorLog, check
 from quorate.transactions.model.owners import check_service, scoped_key
 from quorate.transactions.model.records import GROUP
 from quorate.transactions.model.resources import check_name
-
-if TYPE_CHECKING:
-    from sqlalchemy.engine import URL
-    from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
-
-    from quorate.transactions.application.api.database import Database
-    from quorate.transactions.application.core.keys import Keys
-
+lazy from quorate.cluster.embedded import EmbeddedClient, embedded
+lazy from quorate.cluster.storage.errors import DirectoryInUse
+lazy from quorate.transactions.application.api.database import Database
+lazy from quorate.transactions.application.api.write_guard import guard_engines
+lazy from quorate.transactions.application.at.resource_manager import ATDatabase
+lazy from quorate.transactions.application.core.keys import GroupKeys, Keys
 
 DATA = "./.quorate"
 SERVICE_VARIABLE = "QUORATE_SERVICE"
@@ -129,24 +131,24 @@ class Coordinator:
     # Declarations
 
     @overload
-    def database(self, name: str, url: "str | URL | AsyncEngine", *, mode: Literal["xa", "at", "local"]) -> "Database[AsyncSession]": ...
+    def database(self, name: str, url: str | URL | AsyncEngine, *, mode: Literal["xa", "at", "local"]) -> Database[AsyncSession]: ...
 
     @overload
-    def database[S: "AsyncSession"](self, name: str, url: Callable[..., S], *, mode: Literal["xa", "at", "local"]) -> "Database[S]": ...
+    def database[S: "AsyncSession"](self, name: str, url: Callable[..., S], *, mode: Literal["xa", "at", "local"]) -> Database[S]: ...
 
     @overload
     def database[S: "AsyncSession"](
-        self, name: str, url: "str | URL | AsyncEngine", *, mode: Literal["xa", "at", "local"], sessionmaker: Callable[..., S]
-    ) -> "Database[S]": ...
+        self, name: str, url: str | URL | AsyncEngine, *, mode: Literal["xa", "at", "local"], sessionmaker: Callable[..., S]
+    ) -> Database[S]: ...
 
     def database(
         self,
         name: str,
-        url: "str | URL | AsyncEngine | Callable[..., AsyncSession]",
+        url: str | URL | AsyncEngine | Callable[..., AsyncSession],
         *,
         mode: Literal["xa", "at", "local"],
-        sessionmaker: "Callable[..., AsyncSession] | None" = None,
-    ) -> "Database[AsyncSession]":
+        sessionmaker: Callable[..., AsyncSession] | None = None,
+    ) -> Database[AsyncSession]:
         """Declares a database that takes part in transactions.
 
         The mode determines how the database takes part:
@@ -169,8 +171,6 @@ class Coordinator:
         Raises:
             BadRequest: If an argument is invalid, the name is already declared, or the coordinator has already been entered.
         """
-        from quorate.transactions.application.api.database import Database
-
         self._check_declaring(f"database {name!r}")
         return Database(
             check_name(name, "database"),
@@ -183,7 +183,7 @@ class Coordinator:
             sagas=self._sagas,
         )
 
-    def finish_branches_in(self, name: str, url: "str | AsyncEngine") -> None:
+    def finish_branches_in(self, name: str, url: str | AsyncEngine) -> None:
         """Declares a database for recovery only. This process finishes the branches that other processes have left unfinished in the
         database, but runs no transactions of its own there.
 
@@ -194,14 +194,11 @@ class Coordinator:
         Raises:
             BadRequest: If an argument is invalid, the name is already declared, or the coordinator has already been entered.
         """
-        from quorate.transactions.application.api.write_guard import guard_engines
-        from quorate.transactions.application.at.resource_manager import ATDatabase
-
         self._check_declaring(f"database {name!r}")
         self._participants.add_resource(ATDatabase(check_name(name, "database"), url, only_finishes=True))
         guard_engines()
 
-    def keys(self, group: str = DEFAULT_GROUP) -> "Keys":
+    def keys(self, group: str = DEFAULT_GROUP) -> Keys:
         """Declares a key-value group of the coordinator's cluster as a participant in transactions.
 
         A transaction's reads and writes are strictly serializable, across any number of groups.
@@ -215,8 +212,6 @@ class Coordinator:
         Raises:
             BadRequest: If the group is already declared, or the coordinator has already been entered.
         """
-        from quorate.transactions.application.core.keys import GroupKeys, Keys
-
         require(isinstance(group, str), "group", "the name of a key-value group", group)
         self._check_declaring(f"the key-value group {group!r}")
         resource = GroupKeys(group, lambda: self._group(group))
@@ -282,7 +277,7 @@ class Coordinator:
 
     # Starting and stopping
 
-    async def __aenter__(self) -> "Coordinator":
+    async def __aenter__(self) -> Coordinator:
         if self._log is not None:
             raise BadRequest("this Coordinator has already been entered; use it without another `async with`")
         async with AsyncExitStack() as running:
@@ -593,9 +588,6 @@ async def _open_client(
         return endpoints
     if endpoints is not None:
         return await running.enter_async_context(connect(endpoints))
-    from quorate.cluster.embedded import EmbeddedClient, embedded  # The server is imported only by programs that run it.
-    from quorate.cluster.storage.errors import DirectoryInUse
-
     client = embedded(data)
     assert isinstance(client, EmbeddedClient), client
     client.service = service
@@ -611,7 +603,7 @@ async def _open_client(
         ) from None
 
 
-async def _cancel_and_wait(task: "asyncio.Task[None]") -> None:
+async def _cancel_and_wait(task: asyncio.Task[None]) -> None:
     task.cancel()
     with suppress(asyncio.CancelledError, QuorateError):
         await task

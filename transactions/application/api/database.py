@@ -1,10 +1,10 @@
 """`Database`, the application's view of a declared database: its sessions, actions, outbox and engine."""
 
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
 from math import inf
-from typing import TYPE_CHECKING, Any, Literal, cast
+from typing import Any, Concatenate, Literal, Protocol, cast
 
 from sqlalchemy.engine import URL
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
@@ -14,7 +14,7 @@ from quorate.enclosing import must_be_awaited
 from quorate.errors import BadRequest
 from quorate.inputs.arguments import check_integer, check_number, require
 from quorate.sql_routing import read_from_primary
-from quorate.transactions.application.actions.actions import TccAction
+from quorate.transactions.application.actions.actions import Handler, TccAction
 from quorate.transactions.application.actions.functions import name_of
 from quorate.transactions.application.actions.xa import XaAction
 from quorate.transactions.application.api.write_guard import guard_engines
@@ -32,9 +32,31 @@ from quorate.transactions.application.sql.database import SqlDatabase
 from quorate.transactions.application.sql.session_writes import holding
 from quorate.transactions.application.sql.sessions import MAKERS, Sessions, engine_of
 from quorate.transactions.model.resources import check_name
+lazy from quorate.transactions.application.at import resource_manager
+lazy from quorate.transactions.application.at.resource_manager import ATDatabase
 
-if TYPE_CHECKING:
-    from quorate.transactions.application.at.resource_manager import ATDatabase
+
+class DatabaseAction[**P, T](Protocol):
+    """The type of an action that runs in a database. The database's mode decides which handlers can be declared."""
+
+    name: str
+
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, T]: ...
+
+    def confirm[H: Handler](self, handler: H) -> H:
+        """Declares the handler that runs after a commit. It needs `mode="local"`."""
+
+    def cancel[H: Handler](self, handler: H) -> H:
+        """Declares the handler that compensates the action after a rollback. It needs `mode="local"`."""
+
+    def check[H: Handler](self, handler: H) -> H:
+        """Declares the check for three-phase commit. It needs `mode="xa"`."""
+
+    def renamed_from(self, name: str) -> None:
+        """Makes the handlers also finish the calls that were made under another name."""
+
+    def retire(self) -> None:
+        """Refuses further calls, while the handlers continue to finish earlier ones."""
 
 
 class Database[S: AsyncSession = AsyncSession]:
@@ -76,8 +98,6 @@ class Database[S: AsyncSession = AsyncSession]:
         self._at: ATDatabase | None = None
         self._resource: SqlDatabase
         if mode == "at":
-            from quorate.transactions.application.at import resource_manager  # Only AT mode needs sqlglot.
-
             self._resource = self._at = resource_manager.ATDatabase(name, database)
         else:
             self._resource = SqlDatabase(name, database, mode=mode)
@@ -143,7 +163,7 @@ class Database[S: AsyncSession = AsyncSession]:
             yield cast(S, session)
             await session.rollback()
 
-    def action[T](self, function: Callable[..., Awaitable[T]]) -> "XaAction[Any, T] | TccAction[Any, T]":
+    def action[**P, T](self, function: Callable[Concatenate[S, P], Awaitable[T]]) -> DatabaseAction[P, T]:
         """Declares an action that runs in this database. Use this method as a decorator.
 
         With `mode="local"`, the function is the try phase of a TCC action. Declare the other phases with the action's `confirm` and
@@ -163,10 +183,10 @@ class Database[S: AsyncSession = AsyncSession]:
         name = f"{self.name}.{check_name(name_of(function), 'action', 40)}"
         self._check_declaring(f"action {name!r}")
         if self.mode != "local":
-            return XaAction(name, function, self._current, self.session, self.reading_session)
-        reservation: TccAction[Any, T] = TccAction(name, function, self._current, self._resource)
+            return cast(DatabaseAction[P, T], XaAction(name, function, self._current, self.session, self.reading_session))
+        reservation: TccAction[P, T] = TccAction(name, function, self._current, self._resource)
         self._participants.add_action(reservation)
-        return reservation
+        return cast(DatabaseAction[P, T], reservation)
 
     def outbox(
         self,

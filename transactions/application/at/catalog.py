@@ -55,7 +55,7 @@ class ReferentialAction(Enum):
     SET = "set null or default"
 
     @classmethod
-    def of(cls, rule: str) -> "ReferentialAction":
+    def of(cls, rule: str) -> ReferentialAction:
         """Returns the action for an SQL rule such as "CASCADE" or "SET NULL"."""
         return cls.CASCADE if rule == "CASCADE" else cls.SET if rule.startswith("SET") else cls.NONE
 

@@ -177,7 +177,7 @@ class ATDatabase(SqlDatabase, UndoingResource):
                 life.fail(error)
                 raise
 
-    async def work(self, branch: BranchId, *, timeout: float, check_free: WaitForGlobalLocks) -> "ATLocalTransaction":
+    async def work(self, branch: BranchId, *, timeout: float, check_free: WaitForGlobalLocks) -> ATLocalTransaction:
         """Begins a local transaction."""
         check_branch(branch)
         transaction = await self.begin_for_application(None, timeout)

@@ -39,7 +39,7 @@ class Result(NamedTuple):
     rowcount: int
     lastrowid: int | None = None
 
-    def without_last(self, column_count: int) -> "Result":
+    def without_last(self, column_count: int) -> Result:
         """Returns the result that the statement would have had without the columns that AT mode appended to it."""
         description = list(self.description or ())[:-column_count]
         rows = [row[:-column_count] for row in self.rows] if description else []

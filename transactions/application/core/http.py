@@ -8,7 +8,12 @@ import sys
 from collections.abc import Awaitable, Callable, Mapping
 from http import HTTPStatus
 from inspect import CO_COROUTINE
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
+
+lazy import httpx
+lazy from aiohttp import ClientHandlerType, ClientRequest, ClientResponse, web
+lazy from aiohttp.typedefs import Handler, Middleware
+lazy from aiohttp.web import Request, StreamResponse
 
 from quorate import tracing
 from quorate.errors import BadRequest, QuorateError
@@ -22,14 +27,6 @@ from quorate.transactions.application.core.current import (
 from quorate.transactions.application.core.joining import JoinedTransaction
 from quorate.transactions.model.errors import RolledBack
 from quorate.transactions.model.header import HEADER
-
-if TYPE_CHECKING:
-    import httpx
-    from aiohttp import ClientHandlerType, ClientRequest, ClientResponse
-    from aiohttp.web import Request, StreamResponse
-
-Handler = Callable[["Request"], Awaitable["StreamResponse"]]
-Middleware = Callable[["Request", Handler], Awaitable["StreamResponse"]]
 
 
 class CanJoin(Protocol):
@@ -58,10 +55,9 @@ async def vote_for(joined: JoinedTransaction, status: int, *, has_failed: bool) 
 
 def aiohttp_server(coordinator: CanJoin) -> Middleware:
     """Returns the middleware that `Coordinator.aiohttp` exposes."""
-    from aiohttp import web
 
     @web.middleware
-    async def join(request: "Request", handler: Handler) -> "StreamResponse":
+    async def join(request: Request, handler: Handler) -> StreamResponse:
         header = request.headers.get(HEADER)
         if header is None:
             return await handler(request)
@@ -88,7 +84,7 @@ def aiohttp_server(coordinator: CanJoin) -> Middleware:
     return join
 
 
-async def aiohttp_client(request: "ClientRequest", handler: "ClientHandlerType") -> "ClientResponse":
+async def aiohttp_client(request: ClientRequest, handler: ClientHandlerType) -> ClientResponse:
     """Propagates the current transaction to the called service, as a middleware of an aiohttp `ClientSession`."""
     transaction = owning_transaction()
     if transaction is None:
@@ -104,7 +100,7 @@ async def aiohttp_client(request: "ClientRequest", handler: "ClientHandlerType")
     return response
 
 
-def set_header(request: "httpx.Request", header: str | None) -> None:
+def set_header(request: httpx.Request, header: str | None) -> None:
     """Adds the header to an httpx request. With None, removes the one that was added when the same request was sent in a transaction."""
     if header is not None:
         request.headers[HEADER] = header
@@ -114,7 +110,7 @@ def set_header(request: "httpx.Request", header: str | None) -> None:
         del request.headers[HEADER]
 
 
-def read_vote(response: "httpx.Response") -> None:
+def read_vote(response: httpx.Response) -> None:
     """Records the vote in an httpx response, if its request belonged to the current transaction."""
     transaction = current.get()
     if transaction is not None and HEADER in response.request.headers:
@@ -131,7 +127,7 @@ def _is_called_by_synchronous_client() -> bool:
     return caller.f_globals.get("__name__", "").startswith("httpx") and not caller.f_code.co_flags & CO_COROUTINE
 
 
-def _on_request(request: "httpx.Request") -> Any:
+def _on_request(request: httpx.Request) -> Any:
     transaction = owning_transaction()
 
     async def add_header() -> None:
@@ -143,7 +139,7 @@ def _on_request(request: "httpx.Request") -> Any:
     return None
 
 
-def _on_response(response: "httpx.Response") -> Any:
+def _on_response(response: httpx.Response) -> Any:
     async def read() -> None:
         read_vote(response)
 

@@ -103,7 +103,7 @@ class JoinedTransaction(TransactionContext):
         self._vote = ""
         self._life.become(Status.ACTIVE)
 
-    async def __aenter__(self) -> "JoinedTransaction":
+    async def __aenter__(self) -> JoinedTransaction:
         self._life.set_timeout(self._left)
         self._registrar.participants.transactions.add(self._life, self)
         self._outer = current.get()

@@ -80,10 +80,10 @@ class GroupKeys(ResourceManager):
         except QuorateError as error:
             raise recreated(error, f"cannot use the keys of group {self.group!r}: {error.message}") from None
 
-    async def begin(self, branch: BranchId, *, timeout: float) -> "KeysWork":
+    async def begin(self, branch: BranchId, *, timeout: float) -> KeysWork:
         return KeysWork(self, branch, timeout)
 
-    async def prepare(self, branch: BranchId, work: "KeysWork") -> None:
+    async def prepare(self, branch: BranchId, work: KeysWork) -> None:
         """Prepares the branch. Raises KeyLocked, KeyChanged or another error if that is not possible."""
         began = began_ms(branch.gid)
         reads = [(key, 0 if item is None else item.mod_revision) for key, item in work.reads.items()] if work.reads else []

@@ -120,7 +120,7 @@ class LifeCycle:
     def number(self, ordinal: int) -> None:
         self.ordinal = ordinal
 
-    def nest_in(self, outer: "LifeCycle") -> None:
+    def nest_in(self, outer: LifeCycle) -> None:
         self.gid = outer.gid
 
     def trace(self, span: tracing.Span) -> None:

@@ -30,13 +30,13 @@ class OpenBranch:
         self._released: asyncio.Event | None = None
         """The event that is set when the branch is released. It exists only while other tasks are waiting."""
 
-    async def wait_until_free(self, task: "asyncio.Task[object] | None") -> None:
+    async def wait_until_free(self, task: asyncio.Task[object] | None) -> None:
         """Waits until no other task is using the branch."""
         while self.used_by is not None and self.used_by is not task:
             self._released = self._released or asyncio.Event()
             await self._released.wait()
 
-    async def acquire(self, task: "asyncio.Task[object] | None") -> bool:
+    async def acquire(self, task: asyncio.Task[object] | None) -> bool:
         """Acquires the branch for a task, because a session can serve only one task at a time.
 
         Returns True if the branch was acquired, in which case the caller must call `release`. Returns False if the task already holds the
@@ -52,7 +52,7 @@ class OpenBranch:
             self._released.set()
         self.used_by = self._released = None
 
-    async def prepare(self, ended_by: "asyncio.Task[object] | None") -> None:
+    async def prepare(self, ended_by: asyncio.Task[object] | None) -> None:
         """Prepares the branch once no other task is using it.
 
         `ended_by` is the task that ends the transaction block. This method does not wait for that task, even if the task still holds the

@@ -24,8 +24,8 @@ End = Callable[[BaseException | None], Awaitable[None]]
 is None, the block ends normally.
 """
 
-_pending: ContextVar["PendingResponse | None"] = ContextVar("quorate_response", default=None)
-_enclosing: ContextVar[tuple["OpenBlock", ...]] = ContextVar("quorate_blocks", default=())
+_pending: ContextVar[PendingResponse | None] = ContextVar("quorate_response", default=None)
+_enclosing: ContextVar[tuple[OpenBlock, ...]] = ContextVar("quorate_blocks", default=())
 """The blocks of requests that the current task has entered or was created in, innermost first. Some of them may have ended."""
 is_ending: ContextVar[bool] = ContextVar("quorate_is_ending", default=False)
 """True while Quorate flushes, prepares and commits. During that time, Quorate may still use the sessions, but the application may not."""
@@ -38,7 +38,7 @@ def check_ends_in_time() -> None:
         refuse_late_dependency()
 
 
-def enclosing_blocks() -> tuple["OpenBlock", ...]:
+def enclosing_blocks() -> tuple[OpenBlock, ...]:
     return tuple([block for block in _enclosing.get() if block.is_open])
 
 
@@ -108,7 +108,7 @@ class PendingResponse:
         """True if a transaction that the response might report on can still fail."""
         return self._is_doubtful or any(block.request is self for block in enclosing_blocks())
 
-    def __enter__(self) -> "PendingResponse":
+    def __enter__(self) -> PendingResponse:
         self._outer = _pending.get()
         _pending.set(self)
         return self

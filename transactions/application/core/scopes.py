@@ -31,9 +31,9 @@ DETACH = "Await this work inside the block, or start it in `with detached():` if
 
 Undo = Callable[[], Awaitable[None]]
 
-enclosing_scopes: ContextVar[tuple["Scope", ...]] = ContextVar("quorate_scopes", default=())
+enclosing_scopes: ContextVar[tuple[Scope, ...]] = ContextVar("quorate_scopes", default=())
 """The scopes around the calling code, innermost first. Use `set` only, because the synchronous API passes no `reset` on to a thread."""
-held_sessions: ContextVar[tuple["OpenSession", ...]] = ContextVar("quorate_sessions", default=())
+held_sessions: ContextVar[tuple[OpenSession, ...]] = ContextVar("quorate_sessions", default=())
 
 
 class Stage(IntEnum):
@@ -68,7 +68,7 @@ class OpenSession(ABC):
     """A session whose writes only its own savepoints can undo."""
 
     connection: object
-    outer_scopes: tuple["Scope", ...]
+    outer_scopes: tuple[Scope, ...]
     """The scopes for which the whole session is one effect, as an AT session is."""
     is_held = False
     has_snapshot = False
@@ -92,7 +92,7 @@ class Scope:
     is_vote = False
     """True for phase one, in which the application's `before_commit` listeners run."""
 
-    def __init__(self, tree: "ScopeTree", description: str) -> None:
+    def __init__(self, tree: ScopeTree, description: str) -> None:
         self.tree = tree
         self.description = description
         self.effects: list[Effect] | None = []
@@ -141,7 +141,7 @@ class Child:
 
     _is_cancelled = False
 
-    def __init__(self, tree: "ScopeTree", effect: Effect | None = None) -> None:
+    def __init__(self, tree: ScopeTree, effect: Effect | None = None) -> None:
         self._tree = tree
         self.effect = effect
         task = self.task = asyncio.current_task()
@@ -196,7 +196,7 @@ class ScopeTree:
     gid = ""
     until = 0.0
     failure: BaseException | None = None
-    holder: "asyncio.Task[object] | None" = None
+    holder: asyncio.Task[object] | None = None
     """The task that is inside the transaction's block, or None once the transaction has ended."""
     _changed: asyncio.Event | None = None
 
@@ -330,7 +330,7 @@ class ScopeTree:
     # Children
 
     @property
-    def working_tasks(self) -> "list[asyncio.Task[object] | None]":
+    def working_tasks(self) -> list[asyncio.Task[object] | None]:
         """The tasks that are running an action or an AT session."""
         return [child.task for child in self.children if child.effect is not None]
 

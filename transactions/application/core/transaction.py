@@ -88,7 +88,7 @@ class Transaction(TransactionContext):
     def __repr__(self) -> str:
         return f"<Transaction {self.gid} {self._life.outcome.value}>"
 
-    async def __aenter__(self) -> "Transaction":
+    async def __aenter__(self) -> Transaction:
         check_ends_in_time()
         life, self._outer = self._life, current.get()
         outer = self._outer and await decided_owner(life.log)

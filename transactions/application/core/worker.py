@@ -179,7 +179,7 @@ class Worker:
             task = self._running[id] = asyncio.create_task(self._execute(id.gid, branch, commit=commit))
             task.add_done_callback(partial(self._on_executed, needed, id))
 
-    def _on_executed(self, needed: str, id: BranchId, task: "asyncio.Task[None]") -> None:
+    def _on_executed(self, needed: str, id: BranchId, task: asyncio.Task[None]) -> None:
         del self._running[id]
         self._running_counts[needed] -= 1
         self._accepted.remove(id)

@@ -2,15 +2,15 @@
 
 import re
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
+
+lazy import nats
+lazy import nats.errors
+lazy from nats.aio.client import Client
+lazy from nats.js.errors import APIError, NoStreamResponseError
 
 from quorate.errors import Unavailable
 from quorate.transactions.application.outbox.message import MessageRejected, OutboxMessage
 from quorate.transactions.application.outbox.publisher import Broker
-
-if TYPE_CHECKING:
-    from nats.aio.client import Client
-
 
 OPTIONS = {"allow_reconnect": False, "max_reconnect_attempts": 1, "reconnect_time_wait": 0.1}
 """The connection options, which disable the client's retries.
@@ -61,9 +61,6 @@ class JetStream(Broker["Client"]):
             MessageRejected: If the subject, the headers or the size of the message is invalid.
             Unavailable: If NATS is unreachable, no stream accepts the subject, or the stream cannot store messages.
         """
-        import nats.errors
-        from nats.js.errors import APIError, NoStreamResponseError
-
         headers = _headers(message)
         client = await self.connection()
         _check(topic, headers, len(message.data), client.max_payload)
@@ -82,23 +79,18 @@ class JetStream(Broker["Client"]):
             reason = f"{error}; the connection's last error was {client.last_error}" if client.last_error else error
             raise Unavailable(f"NATS did not confirm the message: {reason}") from None
 
-    async def _connect(self) -> "Client":
-        import nats
-
+    async def _connect(self) -> Client:
         return await nats.connect(self._url, **OPTIONS, error_cb=_ignore)
 
-    def _is_lost(self, connection: "Client") -> bool:
+    def _is_lost(self, connection: Client) -> bool:
         return connection.is_closed
 
-    async def _disconnect(self, connection: "Client") -> None:
+    async def _disconnect(self, connection: Client) -> None:
         await connection.close()
 
 
 def _headers(message: OutboxMessage) -> dict[str, str]:
-    """Returns headers that take exactly one line each. Older versions of nats-py send names and values unchecked.
-
-    Line breaks in a value become spaces, as in newer versions. An invalid name raises MessageRejected.
-    """
+    """Returns headers as they are sent: line breaks in a value become spaces. An invalid name raises MessageRejected."""
     own = {"Nats-Msg-Id": message.id, "Content-Type": message.content_type}
     headers = {}
     # The server searches the header block for the first occurrence of a name, even inside a value, so the id comes first.

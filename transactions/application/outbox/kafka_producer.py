@@ -12,15 +12,13 @@ import threading
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
+
+lazy from confluent_kafka import KafkaError, KafkaException, Message, Producer
 
 from quorate.errors import Unavailable
 from quorate.transactions.application.outbox.kafka_settings import Redactor
 from quorate.transactions.application.outbox.message import MessageRejected
-
-if TYPE_CHECKING:
-    from confluent_kafka import KafkaError, Message, Producer
-
 
 POLL_TIMEOUT_S = 0.1
 """The longest time that the thread takes to notice that it must stop. A delivery report wakes it immediately."""
@@ -100,8 +98,6 @@ class KafkaProducer:
 
     def stop(self, reason: str) -> None:
         """Discards all messages that have not been acknowledged, and makes the thread destroy the producer. It does not block."""
-        from confluent_kafka import KafkaError
-
         with self._lock:
             if self.is_stopped:
                 return
@@ -120,9 +116,7 @@ class KafkaProducer:
         if self._stop_reason is not None:
             raise Unavailable(self._stop_reason)
 
-    def _enqueue(self, record: Record) -> "Future[KafkaError | None]":
-        from confluent_kafka import KafkaException
-
+    def _enqueue(self, record: Record) -> Future[KafkaError | None]:
         report: Future[KafkaError | None] = _uncancellable()
         with self._lock:
             self._check_not_stopped()
@@ -137,7 +131,7 @@ class KafkaProducer:
                 self._reports.add(report)
         return report
 
-    def _classify(self, error: "KafkaError", topic: str) -> MessageRejected | Unavailable:
+    def _classify(self, error: KafkaError, topic: str) -> MessageRejected | Unavailable:
         reason = self._redactor.redact(f"{error.name()}: {error.str()}")
         if error.name() in BATCH_REJECTIONS + TOPIC_REJECTIONS:
             kind = BatchRejected if error.name() in BATCH_REJECTIONS else MessageRejected
@@ -148,9 +142,7 @@ class KafkaProducer:
 
     # The following methods run in the thread.
 
-    def _run(self, ended: "Future[None]") -> None:
-        from confluent_kafka import Producer
-
+    def _run(self, ended: Future[None]) -> None:
         try:
             logger = _RedactingLogger(self._settings["logger"], self._redactor)
             self._producer = Producer({**self._settings, "logger": logger, "error_cb": self._on_error})
@@ -167,9 +159,7 @@ class KafkaProducer:
         del producer
         ended.set_result(None)
 
-    def _on_delivery(self, report: "Future[KafkaError | None]", error: "KafkaError | None", message: "Message") -> None:
-        from confluent_kafka import KafkaError
-
+    def _on_delivery(self, report: Future[KafkaError | None], error: KafkaError | None, message: Message) -> None:
         with self._lock:
             if report not in self._reports:  # `stop` has already completed the report.
                 return
@@ -183,7 +173,7 @@ class KafkaProducer:
                 error = KafkaError(KafkaError._NO_OFFSET, "the broker did not confirm that it has stored the message")
         report.set_result(error)
 
-    def _on_error(self, error: "KafkaError") -> None:
+    def _on_error(self, error: KafkaError) -> None:
         if error.name() != "_ALL_BROKERS_DOWN":  # This summary follows the error that names the cause.
             self._connection_error = self._redactor.redact(f"the last connection error was {error.name()}: {error.str()}")
 
@@ -199,7 +189,7 @@ class _RedactingLogger:
         self._logger.log(level, "%s", self._redactor.redact(template % arguments))
 
 
-def _uncancellable[T]() -> "Future[T]":
+def _uncancellable[T]() -> Future[T]:
     """Returns a future that the thread can complete even if a task that waits for it has been cancelled."""
     future: Future[T] = Future()
     future.set_running_or_notify_cancel()

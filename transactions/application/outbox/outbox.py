@@ -3,11 +3,13 @@
 import asyncio
 from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from sqlalchemy import Connection, event
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session, scoped_session
+lazy from prometheus_client import REGISTRY, CollectorRegistry
+lazy from sqlalchemy.pool import ConnectionPoolEntry
 
 from quorate import tracing
 from quorate.enclosing import must_be_awaited
@@ -28,11 +30,7 @@ from quorate.transactions.application.outbox.store import DELAY_S_MAX, OutboxSto
 from quorate.transactions.application.outbox.tables import OUTBOX, create_now
 from quorate.transactions.application.sagas.api import Saga, SagaRun
 from quorate.transactions.application.sql.connections import Connections
-
-if TYPE_CHECKING:
-    from prometheus_client import CollectorRegistry
-    from sqlalchemy.pool import ConnectionPoolEntry
-
+lazy from quorate.transactions.application.outbox.metrics import measure
 
 HAS_SENT = "quorate_has_sent"
 """The key in `connection.info` that is set when a connection has written messages.
@@ -192,7 +190,7 @@ class Outbox(BackgroundService):
         """
         return await OutboxAdministration(self._connections).status()
 
-    def export(self, registry: "CollectorRegistry | None" = None) -> None:
+    def export(self, registry: CollectorRegistry | None = None) -> None:
         """Exports the outbox's metrics through `prometheus_client`.
 
         Call this method before entering the coordinator. The metrics are updated every 10 seconds while the coordinator is entered.
@@ -200,8 +198,6 @@ class Outbox(BackgroundService):
         Args:
             registry: The registry to use. The default is the global registry of `prometheus_client`.
         """
-        from prometheus_client import REGISTRY
-
         require(registry is None or hasattr(registry, "register"), "registry", "a CollectorRegistry", registry)
         if event.contains(self.engine.sync_engine, "checkin", self._on_checkin):
             raise BadRequest("export() has no effect on a running outbox; call it before entering the Coordinator")
@@ -229,8 +225,6 @@ class Outbox(BackgroundService):
         elif self._connections.dialect.label == "PostgreSQL":
             self._notifications = asyncio.create_task(notify(self._connections, self._has_sent))
         if self._registry is not None:
-            from quorate.transactions.application.outbox.metrics import measure
-
             self._measuring = asyncio.create_task(measure(self._registry, self.status))
         event.listen(self._connections.engine.sync_engine, "checkin", self._on_checkin)
 
@@ -276,7 +270,7 @@ class Outbox(BackgroundService):
             if relay is self._relay and running_loop() is self._relay_loop:  # The outbox may have been stopped, or the process forked.
                 await self._stop_relay()
 
-    def _on_checkin(self, _: object, entry: "ConnectionPoolEntry") -> None:
+    def _on_checkin(self, _: object, entry: ConnectionPoolEntry) -> None:
         if entry.info.pop(HAS_SENT, False):
             self._wake()
 

@@ -2,16 +2,24 @@
 the outbox.
 """
 
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
+
+lazy from aio_pika import DeliveryMode, Message, connect
+lazy from aio_pika.abc import AbstractChannel, AbstractConnection, AbstractExchange
+lazy from aio_pika.exceptions import (
+    AMQPError,
+    ChannelInvalidStateError,
+    ChannelNotFoundEntity,
+    ChannelPreconditionFailed,
+    DeliveryError,
+    PublishError,
+)
+lazy from pamqp.header import ContentHeader
 
 from quorate.errors import Unavailable
 from quorate.inputs.arguments import require
 from quorate.transactions.application.outbox.message import MessageRejected, OutboxMessage
 from quorate.transactions.application.outbox.publisher import Broker
-
-if TYPE_CHECKING:
-    from aio_pika import Message
-    from aio_pika.abc import AbstractChannel, AbstractConnection, AbstractExchange
 
 ROUTING_KEY_BYTES_MAX = 255
 FRAME_OVERHEAD_BYTES = 8
@@ -23,9 +31,9 @@ These messages are published on a dedicated channel. If an id is evicted, that m
 
 
 class Link(NamedTuple):
-    connection: "AbstractConnection"
-    channel: "AbstractChannel"
-    exchange: "AbstractExchange"
+    connection: "AbstractConnection"  # noqa: UP037 - keeps the import lazy
+    channel: "AbstractChannel"  # noqa: UP037 - keeps the import lazy
+    exchange: "AbstractExchange"  # noqa: UP037 - keeps the import lazy
     frame_bytes_max: int
     """The negotiated frame_max, where 0 means no limit."""
 
@@ -72,9 +80,6 @@ class RabbitMQ(Broker[Link]):
             aio_pika.exceptions.PublishError: If the message cannot be routed to any queue. The relay treats this as a rejection.
             Unavailable: If RabbitMQ is unreachable, the exchange does not exist, or a queue is full.
         """
-        from aio_pika import DeliveryMode, Message
-        from aio_pika.exceptions import AMQPError, ChannelInvalidStateError, ChannelNotFoundEntity, DeliveryError
-
         sent = Message(
             message.data,
             message_id=message.id,
@@ -94,13 +99,11 @@ class RabbitMQ(Broker[Link]):
         except (AMQPError, ChannelInvalidStateError, OSError) as error:
             raise Unavailable(f"RabbitMQ did not confirm the message: {type(error).__name__}: {error}") from None
 
-    async def _publish_shared(self, routing_key: str, sent: "Message") -> bool:
+    async def _publish_shared(self, routing_key: str, sent: Message) -> bool:
         """Publishes on the shared channel, and returns True on success.
 
         Returns False if RabbitMQ closed the channel. Any of the messages in flight could have caused that.
         """
-        from aio_pika.exceptions import ChannelPreconditionFailed
-
         link = await self.connection()
         _check(routing_key, sent, link.frame_bytes_max)
         try:
@@ -109,10 +112,8 @@ class RabbitMQ(Broker[Link]):
             return False
         return True
 
-    async def _publish_isolated(self, routing_key: str, sent: "Message", id: str) -> None:
+    async def _publish_isolated(self, routing_key: str, sent: Message, id: str) -> None:
         """Publishes on a dedicated channel, so that an error can be attributed to this message and does not affect other messages."""
-        from aio_pika.exceptions import ChannelPreconditionFailed
-
         if len(self._isolated) >= ISOLATED_COUNT_MAX:
             self._isolated.clear()
         self._isolated.add(id)
@@ -126,20 +127,16 @@ class RabbitMQ(Broker[Link]):
 
     def _is_rejection(self, error: BaseException) -> bool:
         """Returns True if the broker returned the message because it could not be routed to any queue."""
-        from aio_pika.exceptions import PublishError
-
         return isinstance(error, PublishError)
 
     async def _connect(self) -> Link:
-        from aio_pika import connect
-
         connection = await connect(self._url)
         channel = await connection.channel(publisher_confirms=True, on_return_raises=True)
         exchange = await self._exchange_of(channel)
         underlying = await channel.get_underlay_channel()
         return Link(connection, channel, exchange, underlying.connection.connection_tune.frame_max)
 
-    async def _exchange_of(self, channel: "AbstractChannel") -> "AbstractExchange":
+    async def _exchange_of(self, channel: AbstractChannel) -> AbstractExchange:
         return await channel.get_exchange(self._exchange, ensure=False) if self._exchange else channel.default_exchange
 
     def _is_lost(self, connection: Link) -> bool:
@@ -149,10 +146,8 @@ class RabbitMQ(Broker[Link]):
         await connection.connection.close()
 
 
-def _check(routing_key: str, sent: "Message", frame_bytes_max: int) -> None:
+def _check(routing_key: str, sent: Message, frame_bytes_max: int) -> None:
     """Rejects a message that cannot be encoded, or whose headers would make RabbitMQ close the shared connection."""
-    from pamqp.header import ContentHeader
-
     if (size := len(routing_key.encode())) > ROUTING_KEY_BYTES_MAX:
         raise MessageRejected(f"a routing key must be at most {ROUTING_KEY_BYTES_MAX} bytes in UTF-8, got {size}")
     try:

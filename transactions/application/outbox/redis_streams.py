@@ -2,16 +2,15 @@
 
 import json
 from contextlib import suppress
-from typing import TYPE_CHECKING
+
+lazy from redis.asyncio import BlockingConnectionPool, Redis
+lazy from redis.exceptions import ConnectionError, RedisError
+lazy from redis.typing import EncodableT, FieldT
 
 from quorate.errors import Unavailable
 from quorate.inputs.arguments import require
 from quorate.transactions.application.outbox.message import MessageRejected, OutboxMessage
 from quorate.transactions.application.outbox.publisher import Broker
-
-if TYPE_CHECKING:
-    from redis.asyncio import Redis
-    from redis.typing import EncodableT, FieldT
 
 CONNECTIONS_MAX = 8
 REJECTIONS = ("WRONGTYPE", "invalid bulk length", "too large to be stored", "exhausted the last possible ID")
@@ -65,8 +64,6 @@ class RedisStreams(Broker["Redis"]):
             MessageRejected: If the message is too large, or the key exists and is not a stream.
             Unavailable: If Redis is unreachable or is not accepting writes.
         """
-        from redis.exceptions import ConnectionError, RedisError
-
         headers = json.dumps(dict(message.headers))
         entry: dict[FieldT, EncodableT] = {
             "id": message.id,
@@ -93,21 +90,17 @@ class RedisStreams(Broker["Redis"]):
                 ) from None
             raise Unavailable(f"Redis is not accepting messages: {type(error).__name__}: {error}") from None
 
-    async def _connect(self) -> "Redis":
-        from redis.asyncio import BlockingConnectionPool, Redis
-
+    async def _connect(self) -> Redis:
         return Redis.from_pool(BlockingConnectionPool.from_url(self._url, max_connections=CONNECTIONS_MAX, timeout=None))
 
-    def _is_lost(self, connection: "Redis") -> bool:
+    def _is_lost(self, connection: Redis) -> bool:
         return False  # The connection pool reconnects automatically.
 
-    async def _disconnect(self, connection: "Redis") -> None:
+    async def _disconnect(self, connection: Redis) -> None:
         await connection.aclose()
 
 
-async def _is_reachable(redis: "Redis") -> bool:
-    from redis.exceptions import RedisError
-
+async def _is_reachable(redis: Redis) -> bool:
     try:
         return bool(await redis.ping())
     except RedisError:

@@ -53,7 +53,7 @@ NOT_IN_SEQUENCE = (
 )
 CANCELLED = "an operation was cancelled, which a replay could not repeat; handle timeouts and cancellations inside the step"
 
-SagaFunction = Callable[["Execution", Sequence[object], Mapping[str, object]], Awaitable[object]]
+type SagaFunction = Callable[[Execution, Sequence[object], Mapping[str, object]], Awaitable[object]]
 RelaySignals = Callable[[SagaLog, str, Collection[str]], Awaitable[None]]
 """Delivers the signals that wait in one outbox for the run with this key, which has waited for these names."""
 

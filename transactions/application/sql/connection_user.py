@@ -15,7 +15,7 @@ from quorate.transactions.model.errors import Closed
 POLL_S = 0.005
 """The interval between checks of a busy connection. SQLAlchemy has no event for the end of an awaited call."""
 
-_reserved: ContextVar["ConnectionUser | None"] = ContextVar("quorate_reserved_connection", default=None)
+_reserved: ContextVar[ConnectionUser | None] = ContextVar("quorate_reserved_connection", default=None)
 
 
 class ConnectionUser:

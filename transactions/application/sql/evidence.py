@@ -47,7 +47,7 @@ class Evidence:
         self._may_delete = may_delete
 
     @classmethod
-    async def open(cls, dialect: Dialect, table: str, control: AsyncConnection) -> "Evidence":
+    async def open(cls, dialect: Dialect, table: str, control: AsyncConnection) -> Evidence:
         """Checks the DELETE privilege. A user without it can still recover transactions, and keeps the proofs like all other old rows."""
         try:
             await verbatim(control, _delete(table, ""))

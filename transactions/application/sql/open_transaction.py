@@ -115,7 +115,7 @@ class OpenTransaction:
         isolation: str | None,
         timeout: float,
         make_session: MakeSession,
-    ) -> "OpenTransaction":
+    ) -> OpenTransaction:
         """Begins a transaction on a fresh connection, which the transaction then owns."""
         try:
             async with asyncio.timeout(timeout):

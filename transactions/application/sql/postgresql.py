@@ -22,7 +22,6 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 from quorate.errors import BadRequest, own_refusal
 from quorate.sql_engines import first_line
 from quorate.sql_routing import ON_PRIMARY, abandon, client_check
-from quorate.transactions.application.sql.asyncpg_internals import asyncpg_sender
 from quorate.transactions.application.sql.dialect import Dialect, Durability, Failure, Send, scalar, verbatim
 from quorate.transactions.application.sql.statements import standard_ending
 from quorate.transactions.model.resources import BranchId
@@ -147,7 +146,9 @@ class _Sender:
         self._driver = driver
         self._connection = connection
         self.client_check = client_check(connection)
-        self._execute = asyncpg_sender(connection) if driver == "asyncpg" else partial(_send_with_psycopg, cast(_Psycopg, connection))
+        self._execute: Send = (
+            cast(Any, connection).execute if driver == "asyncpg" else partial(_send_with_psycopg, cast(_Psycopg, connection))
+        )
 
     async def __call__(self, statements: str) -> str:
         with requiring_acknowledgement(self._driver, self._connection):

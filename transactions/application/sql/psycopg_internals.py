@@ -4,9 +4,9 @@ Relies on internals of psycopg: the name of `waiting.wait`, to warn that the dri
 by tests/integration/transactions/sql/test_library_internals.py.
 """
 
+lazy from psycopg import waiting
+
 
 def waits_in_c() -> bool:
     """Returns True if psycopg waits for the server in C code, which gevent cannot patch. psycopg decides that when it is imported."""
-    from psycopg import waiting
-
     return bool(waiting.wait.__name__ == "wait_c")  # type: ignore[attr-defined]

@@ -23,7 +23,7 @@ REPEATABLE_READ = re.compile("repeatable.read", re.IGNORECASE)
 SNAPSHOT_READ = re.compile(r"(?is)\A\s*(SELECT|WITH)\b(?!.*\b(FOR\s+(UPDATE|SHARE)|SHARE\s+MODE)\b).*\bFROM\b")
 """Matches the queries that fix the snapshot of a transaction on MariaDB and MySQL. On PostgreSQL, every statement does."""
 
-_of_sessions: WeakKeyDictionary[Session, "ref[SessionWrites]"] = WeakKeyDictionary()
+_of_sessions: WeakKeyDictionary[Session, ref[SessionWrites]] = WeakKeyDictionary()
 """The values are weak too, because a connection can refer to its session through a listener."""
 
 

@@ -33,7 +33,7 @@ STREAMS = "quorate_streams"
 class _Stream:
     """A server-side cursor that can outlive its transaction."""
 
-    def __init__(self, cursor: Any, open_streams: "WeakSet[_Stream]", timeout_s: float) -> None:
+    def __init__(self, cursor: Any, open_streams: WeakSet[_Stream], timeout_s: float) -> None:
         self.buffering_s = min(BUFFERING_S_MAX, timeout_s / 10)
         self._cursor = self._driver_cursor = cursor
         self._open_streams = open_streams

@@ -37,7 +37,7 @@ class TopicsResource(ResourceManager):
 
     async def open(self, coordinator: str) -> None: ...
 
-    async def begin(self, branch: BranchId, *, timeout: float) -> "MessagesWork":
+    async def begin(self, branch: BranchId, *, timeout: float) -> MessagesWork:
         return MessagesWork(self.opened(), branch, timeout)
 
     async def finish(self, branch: BranchId, *, commit: bool, details: Mapping[str, str | int]) -> BranchResult:

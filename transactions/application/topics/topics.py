@@ -109,7 +109,7 @@ class TopicMessage:
         attempt: The number of this delivery attempt, starting at 1.
     """
 
-    def __init__(self, consuming: "ConsumerLoop", row: list[Any], failure_count: int) -> None:
+    def __init__(self, consuming: ConsumerLoop, row: list[Any], failure_count: int) -> None:
         self.sequence: int
         self.sequence, self._published_ms, self.id, self.key, body = row
         self.body: Any = decode_body(body)
@@ -184,7 +184,7 @@ class TopicMessage:
 class ConsumerLoop:
     """The state of one `async for` loop over a group's messages."""
 
-    def __init__(self, topics: "Topics", topic: str, group: str, number: int, lease: float) -> None:
+    def __init__(self, topics: Topics, topic: str, group: str, number: int, lease: float) -> None:
         self.topics = topics
         self.topic = topic
         self.group = group

@@ -285,7 +285,7 @@ class Run(NamedTuple):
             return self
         return self[:WORKFLOW_FIELD_COUNT] if any(self[SHARED_FIELD_COUNT:]) else self.for_clients()
 
-    def without_values(self) -> "Run":
+    def without_values(self) -> Run:
         """Returns the run as operators see it. Its values may be large or secret."""
         journal = (Step(*row) for row in unpackb(self.history)) if self.history else self.steps
         steps = tuple(step._replace(arguments=b"", value=b"") for step in journal)
@@ -310,7 +310,7 @@ class Run(NamedTuple):
         return STATES_BY_NUMBER[self.decision]
 
     @classmethod
-    def from_row(cls, row: Sequence[Any]) -> "Run":
+    def from_row(cls, row: Sequence[Any]) -> Run:
         *fields, steps, signals = row[:SHARED_FIELD_COUNT]
         fields += tuple(map(Step._make, steps)), tuple(map(Signal._make, signals)), *row[SHARED_FIELD_COUNT:]
         return cls(*fields)

@@ -75,7 +75,7 @@ class FailedMessage(NamedTuple):
     error: str
 
     @classmethod
-    def from_row(cls, row: Sequence[Any]) -> "FailedMessage":
+    def from_row(cls, row: Sequence[Any]) -> FailedMessage:
         message, *others = row
         return cls(Message(*message), *others)
 

@@ -9,9 +9,10 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
 
 from msgpack import packb, unpackb
+lazy from pydantic import BaseModel
 
 from quorate.cluster.http.samples import Sample
 from quorate.cluster.node.services import HostingNode, Service
@@ -30,11 +31,7 @@ from quorate.transactions.node.broker import permissions
 from quorate.transactions.node.broker.delivery import Consumer, Delivery, Process
 from quorate.transactions.node.broker.machine import TopicsMachine
 from quorate.transactions.node.permissions import PARTICIPANT
-
-if TYPE_CHECKING:
-    from pydantic import BaseModel
-
-    from quorate.cluster.replica.replica import Replica
+lazy from quorate.cluster.replica.replica import Replica
 
 GROUP = TOPICS
 CALL_TIMEOUT_S = 5.0
@@ -66,7 +63,7 @@ class TopicsService(Service):
     def machine(cls) -> TopicsMachine:
         return TopicsMachine()
 
-    def __init__(self, node: HostingNode, settings: "BaseModel") -> None:
+    def __init__(self, node: HostingNode, settings: BaseModel) -> None:
         super().__init__(node, settings)
         self._delivery: Delivery | None = None
         """The delivery state, which exists only while this node is the leader."""
@@ -89,7 +86,7 @@ class TopicsService(Service):
             "topics_databases": Method(self._databases, (), (permissions.READS_ALL,)),
         }
 
-    def needs_to_query(self, replica: "Replica", query: bytes) -> Iterable[Permission]:
+    def needs_to_query(self, replica: Replica, query: bytes) -> Iterable[Permission]:
         return permissions.of_query(query)
 
     def samples(self) -> Iterable[Sample]:
@@ -187,7 +184,7 @@ class TopicsService(Service):
 
     # The leader's background work
 
-    async def lead(self, replica: "Replica") -> None:
+    async def lead(self, replica: Replica) -> None:
         machine = replica.machine
         if replica.group != GROUP or not isinstance(machine, TopicsMachine):
             return
@@ -215,7 +212,7 @@ class TopicsService(Service):
                 deciding.cancel()
                 await asyncio.wait([deciding])
 
-    async def trim_history(self, replica: "Replica", keep_bytes: int) -> None:
+    async def trim_history(self, replica: Replica, keep_bytes: int) -> None:
         assert isinstance(replica.machine, TopicsMachine), replica.machine
         # The operations restate each topic's retention settings, so they would undo a change that is proposed but not yet applied.
         async for _ in replica.changes():
@@ -224,12 +221,12 @@ class TopicsService(Service):
         if replica.serving:
             await self._propose(replica, replica.machine.trimming(keep_bytes))
 
-    async def _propose(self, replica: "Replica", operations: Sequence[AnyOperation], *, even_if_empty: bool = False) -> None:
+    async def _propose(self, replica: Replica, operations: Sequence[AnyOperation], *, even_if_empty: bool = False) -> None:
         if operations or even_if_empty:
             with suppress(QuorateError):  # The next scan, on this leader or its successor, produces these operations again.
                 await replica.propose(stamped(self.node.unix_ms(), packb([each.row for each in operations])), timeout=CALL_TIMEOUT_S)
 
-    async def _decide(self, replica: "Replica", undecided: list[HeldMessages]) -> None:
+    async def _decide(self, replica: Replica, undecided: list[HeldMessages]) -> None:
         await self._propose(replica, await self._decisions(undecided))
 
     async def _decisions(self, undecided: list[HeldMessages]) -> list[Decide]:

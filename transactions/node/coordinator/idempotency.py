@@ -57,7 +57,7 @@ class IdempotencyKeys:
                 return
             self.committed.popitem(last=False)
 
-    def copy(self) -> "IdempotencyKeys":
+    def copy(self) -> IdempotencyKeys:
         """Returns a partial copy that supports only `len` and `rows`."""
         other = IdempotencyKeys()
         other._unfinished, other.committed = self._unfinished.copy(), self.committed.copy()

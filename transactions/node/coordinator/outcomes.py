@@ -117,7 +117,7 @@ class Outcomes:
         """The state that only a log with a clock has, or an empty tuple."""
         return (self.evicted_count, *self._skipped_ms, *astuple(self.clock)) if self.clock.wall_ms else ()
 
-    def copy(self) -> "Outcomes":
+    def copy(self) -> Outcomes:
         other = Outcomes(self.forgotten_ms, *self.clock_row)
         other._ended, other.labels = self._ended.copy(), self.labels.copy()
         return other

@@ -73,7 +73,7 @@ class RowLocks:
         rows = [(gid, branch, keys) for (gid, branch), keys in self.branches.items()]
         return (rows[start : start + slice_items] for start in range(0, len(rows), slice_items))
 
-    def copy(self) -> "RowLocks":
+    def copy(self) -> RowLocks:
         """Returns a partial copy that supports only `encode`."""
         copied = RowLocks()
         copied.branches = self.branches.copy()

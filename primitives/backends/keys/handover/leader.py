@@ -53,7 +53,7 @@ class _Member:
     is_released: bool = False
 
     @classmethod
-    def of(cls, description: bytes, token: int) -> "_Member":
+    def of(cls, description: bytes, token: int) -> _Member:
         contender = contender_of(description, token)
         return cls(token, max(1, contender.permits), contender.is_shared)
 

@@ -42,7 +42,7 @@ class TurnSubscription:
         """
         self._expected.setdefault(key)
 
-    def _result(self, key: bytes) -> "asyncio.Future[int | None]":
+    def _result(self, key: bytes) -> asyncio.Future[int | None]:
         result = self._expected[key] = self._expected[key] or self._loop.create_future()
         return result
 

@@ -38,7 +38,7 @@ class BankConfig(NamedTuple):
         return json.dumps(self._asdict())
 
     @classmethod
-    def from_json(cls, line: str | bytes) -> "BankConfig":
+    def from_json(cls, line: str | bytes) -> BankConfig:
         return cls(**json.loads(line))
 
 

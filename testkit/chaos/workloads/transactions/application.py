@@ -13,7 +13,7 @@ import sys
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import structlog
 import uvloop
@@ -24,9 +24,8 @@ from quorate.testkit.chaos.workloads.transactions.accounts import Accounts, Bank
 from quorate.testkit.chaos.workloads.transactions.groups import GroupAccounts, GroupLists, place_prefix
 from quorate.testkit.chaos.workloads.transactions.ownership import declared_name, marked_id
 from quorate.transactions.application.api.coordinator import Coordinator
-
-if TYPE_CHECKING:
-    from quorate.transactions.application.api.database import Database
+lazy from quorate.testkit.chaos.workloads.transactions.databases import DatabaseAccounts
+lazy from quorate.transactions.application.api.database import Database
 
 RETRY_DELAY_S = 0.2
 """The delay before retrying the connection to the coordinator."""
@@ -42,10 +41,6 @@ class Application:
         self.tx = Coordinator(self._client, service=f"chaos-{bank.run_id}", make_id=partial(marked_id, bank.run_id))
         self._participants: dict[str, Accounts] = {}
         for name, url in bank.databases.items():
-            from quorate.testkit.chaos.workloads.transactions.databases import (
-                DatabaseAccounts,  # SQLAlchemy need not be installed if there is no database.
-            )
-
             self._participants[name] = DatabaseAccounts(self.database(declared_name(bank.run_id, name), url))
         self._lists: dict[str, GroupLists] = {}
         keys = {group: self.tx.keys(group) for group in dict.fromkeys(bank.groups.values())}
@@ -53,7 +48,7 @@ class Application:
             self._participants[place] = GroupAccounts(keys[group], place_prefix(bank.run_id, place))
             self._lists[place] = GroupLists(keys[group], place_prefix(bank.run_id, place))
 
-    def database(self, name: str, url: str) -> "Database":
+    def database(self, name: str, url: str) -> Database:
         return self.tx.database(name, url, mode="local" if self._mode == "tcc" else "xa")
 
     async def run(self, requests: asyncio.StreamReader) -> None:

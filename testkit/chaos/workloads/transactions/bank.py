@@ -26,6 +26,9 @@ from quorate.testkit.chaos.workloads.workload import Clock
 from quorate.testkit.checkers.histories.history import Outcome
 from quorate.testkit.checkers.histories.recorder import RecordedProcess, Recorder
 from quorate.testkit.checkers.verdict import Verdict
+lazy from quorate.testkit.chaos.workloads.transactions.databases import DatabaseLedger
+lazy from quorate.testkit.databases import servers
+lazy from quorate.testkit.databases.servers import KINDS
 
 ADDRESSES = {"postgresql": "QUORATE_CHAOS_POSTGRESQL", "mariadb": "QUORATE_CHAOS_MARIADB"}
 """The environment variables that can hold the URL of a database on a server that is already running."""
@@ -43,8 +46,6 @@ def _databases() -> dict[str, str]:
     """Maps each available database to the URL of an existing server, or to an empty string if the run must start the server."""
     if find_spec("sqlalchemy") is None:
         return {}
-    from quorate.testkit.databases.servers import KINDS
-
     found = {}
     for name, variable in ADDRESSES.items():
         address = os.environ.get(variable, "")
@@ -89,9 +90,6 @@ class BankWorkload(TransactionsWorkload):
         """Starts the database servers if needed, and returns the URL of a dedicated database on each server."""
         found = {}
         for name, address in self.databases().items():
-            from quorate.testkit.chaos.workloads.transactions.databases import DatabaseLedger
-            from quorate.testkit.databases import servers
-
             kind, is_given = name.rstrip(digits), bool(address)
             if kind == SQLITE:
                 address = f"sqlite+aiosqlite:///{running.enter_context(TemporaryDirectory(prefix='quorate-chaos-'))}/{name}.db"

@@ -3,14 +3,11 @@
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from random import Random
-from typing import TYPE_CHECKING
 
 from quorate.tasks import run_to_completion
 from quorate.testkit.chaos.record import FaultBand
 from quorate.testkit.chaos.workloads.transactions.processes import ApplicationProcess
-
-if TYPE_CHECKING:
-    from quorate.testkit.databases.servers import Server
+lazy from quorate.testkit.databases.servers import Server
 
 FAULT_DURATION_S = (0.2, 3.0)
 """The minimum and maximum duration of a fault. A fault can be shorter or longer than a transaction's timeout."""
@@ -24,7 +21,7 @@ class Nemesis:
     def __init__(
         self,
         applications: Sequence[ApplicationProcess],
-        servers: Mapping[str, "Server"],
+        servers: Mapping[str, Server],
         rng: Random,
         now_ms: Callable[[], float],
         report_progress: Callable[[str], None],
@@ -68,7 +65,7 @@ class Nemesis:
                 application.resume()
             self._end(what, start_ms, is_kill=is_kill)
 
-    async def _fault_server(self, name: str, server: "Server", for_s: float, *, is_kill: bool) -> None:
+    async def _fault_server(self, name: str, server: Server, for_s: float, *, is_kill: bool) -> None:
         start_ms = self._begin(what := f"database {name}", for_s, is_kill=is_kill)
         try:
             await run_to_completion(asyncio.to_thread(server.kill if is_kill else server.pause))

@@ -12,7 +12,7 @@ from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path
 from random import Random
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
 
 from quorate.cluster.client import Client
 from quorate.cluster.local.directory import Settings
@@ -35,9 +35,7 @@ from quorate.testkit.checkers.verdict import Finding, Validity, Verdict
 from quorate.transactions.model import errors
 from quorate.transactions.model.administration import Administration
 from quorate.transactions.model.records import GROUP
-
-if TYPE_CHECKING:
-    from quorate.testkit.databases.servers import Server
+lazy from quorate.testkit.databases.servers import Server
 
 SECOND_GROUP = "savings"
 GROUPS = [DEFAULT_GROUP, SECOND_GROUP]
@@ -118,7 +116,7 @@ class TransactionsWorkload(ClientTasks):
 
     # Lifecycle
 
-    async def __aenter__(self) -> "TransactionsWorkload":
+    async def __aenter__(self) -> TransactionsWorkload:
         async with AsyncExitStack() as running:
             await running.enter_async_context(self._client)
             # An interrupted step could start a server or write a key after the cleanup.

@@ -64,7 +64,7 @@ class StoreState(NamedTuple):
     """A lower bound on the store's revision before the history began."""
 
     @classmethod
-    def of(cls, present: Iterable[tuple[bytes, object]], *, counts: bool) -> "StoreState":
+    def of(cls, present: Iterable[tuple[bytes, object]], *, counts: bool) -> StoreState:
         """Returns the state that holds the pre-existing entries, whose revisions and versions are unknown."""
         revision, version = (None, None) if counts else (0, 0)
         return cls(tuple(sorted((key, value, revision, version, revision) for key, value in present)), 0, counts)
@@ -78,7 +78,7 @@ class StoreState(NamedTuple):
     def keys(self, start: bytes, end: bytes) -> list[bytes]:
         return [key for key, *_ in self.items if key >= start and (not end or key < end)]
 
-    def observed(self, key: bytes, answer: object) -> "StoreState":
+    def observed(self, key: bytes, answer: object) -> StoreState:
         """Returns the state after a read of `key` returned None, a value, or (value, revision, version)."""
         found = self.find(key)
         if found is None or answer is None:
@@ -92,9 +92,7 @@ class StoreState(NamedTuple):
         value, revision, version = answer
         return self._with_observed_entry(found, value, revision, version)
 
-    def observed_range(
-        self, start: bytes, end: bytes, limit: int, answer: tuple[tuple[object, ...], ...], total: int | None
-    ) -> "StoreState":
+    def observed_range(self, start: bytes, end: bytes, limit: int, answer: tuple[tuple[object, ...], ...], total: int | None) -> StoreState:
         """Returns the state after a range read. A response with fewer items than requested is assumed to have been truncated by the
         response size limit.
         """
@@ -112,13 +110,13 @@ class StoreState(NamedTuple):
             store = store.observed(found[0], fields[0] if len(fields) == 1 else tuple(fields))
         return store
 
-    def at_least(self, revision: int | None) -> "StoreState":
+    def at_least(self, revision: int | None) -> StoreState:
         """Returns the state after a response reported the store's revision."""
         if revision is None or not self.counts:
             return self
         return self.closed(revision, revision - self.floor)
 
-    def closed(self, revision: int, slack: int) -> "StoreState":
+    def closed(self, revision: int, slack: int) -> StoreState:
         """Returns the state after learning the store's exact revision. The `slack` argument is the maximum amount by which the preceding
         unknown revisions can then exceed their lower bounds.
         """
@@ -137,7 +135,7 @@ class StoreState(NamedTuple):
                     return True
         return False
 
-    def normalized(self) -> "StoreState":
+    def normalized(self) -> StoreState:
         """Returns an equivalent, simplified state. An unknown revision that has only one possible value is replaced by that value, and
         unused entries of `ceilings` are removed.
         """
@@ -167,7 +165,7 @@ class StoreState(NamedTuple):
         slack = self._slack(least)
         return (1 if held is None else least), None if slack is None else least + slack
 
-    def with_known_revision(self, key: bytes, place: int, revision: int) -> "StoreState":
+    def with_known_revision(self, key: bytes, place: int, revision: int) -> StoreState:
         """Returns the state after learning the exact modification or creation revision of a key.
 
         The `place` argument is the index of that field in `Item`. The revision must be within the field's current bounds.
@@ -182,7 +180,7 @@ class StoreState(NamedTuple):
         _, value, put, version, made = store.find(key) or found
         return store.with_item((key, value, revision if place == 2 else put, version, revision if place == 4 else made)).normalized()
 
-    def _moved(self, least: int, by: int, *, is_known: bool) -> "StoreState":
+    def _moved(self, least: int, by: int, *, is_known: bool) -> StoreState:
         """Returns a state in which some unknown revisions have higher lower bounds. Every bound at or above a threshold (`least`) is
         increased by the given amount (`by`).
 
@@ -231,7 +229,7 @@ class StoreState(NamedTuple):
             return (1, None) if held is None else (held, held)
         return self._span(held)
 
-    def equal(self, target: str, key: bytes, operand: object) -> "StoreState":
+    def equal(self, target: str, key: bytes, operand: object) -> StoreState:
         """Returns the state after a response showed that an equality comparison succeeded. The `target` argument names the compared field,
         such as the key's version. This method is used when the state alone could not determine the result of the comparison.
         """
@@ -251,14 +249,14 @@ class StoreState(NamedTuple):
             raise Contradiction
         return holds
 
-    def with_item(self, item: Item) -> "StoreState":
+    def with_item(self, item: Item) -> StoreState:
         position = bisect_left(self.items, (item[0],))
         is_there = position < len(self.items) and self.items[position][0] == item[0]
         return StoreState(
             (*self.items[:position], item, *self.items[position + is_there :]), self.floor, self.counts, self.ceilings, self.start
         )
 
-    def without(self, key: bytes) -> "StoreState":
+    def without(self, key: bytes) -> StoreState:
         return StoreState(tuple(item for item in self.items if item[0] != key), self.floor, self.counts, self.ceilings, self.start)
 
     def _contradiction(self, answer: object) -> Contradiction:
@@ -267,7 +265,7 @@ class StoreState(NamedTuple):
         """
         return Impossible() if isinstance(answer, tuple) and answer[1] <= self.floor else Contradiction()
 
-    def _with_observed_entry(self, found: Item, value: object, revision: int, version: int) -> "StoreState":
+    def _with_observed_entry(self, found: Item, value: object, revision: int, version: int) -> StoreState:
         key, held, held_revision, held_version, _ = found
         low, high = self._span(held_revision)
         may_be = low <= revision and (high is None or revision <= high)

@@ -127,7 +127,7 @@ class ScriptedNode(Served, HostingNode):
     def replica(self, group: str):
         return self.world.replica
 
-    async def open(self, *, new: bool = False) -> "ScriptedNode":
+    async def open(self, *, new: bool = False) -> ScriptedNode:
         await self.begin()
         if not new:
             await self.do(commands.empty_revision())

@@ -102,7 +102,7 @@ class Served:
         self.machine = KeyValueMachine()
         self.world = World(path, self.machine)
 
-    async def begin(self) -> "Served":
+    async def begin(self) -> Served:
         await self.world.begin()
         await self.world.commit(Entry(1, 1, 0, Kind.NOOP, b""))
         return self

@@ -27,7 +27,7 @@ LARGE = 300_000
 class Client(Wire):
     """The transport of a client that reads `window_bytes` more."""
 
-    def __init__(self, node: "Node", window_bytes: int = 1 << 40) -> None:
+    def __init__(self, node: Node, window_bytes: int = 1 << 40) -> None:
         super().__init__()
         self.node, self.window_bytes, self.is_read, self.frames = node, window_bytes, True, []
         self.connection = ServerConnection(node.methods, outbox=node.outbox, budgets=node.budgets)
@@ -58,7 +58,7 @@ class Client(Wire):
 
     abort = close
 
-    def ask(self, method: str, parameter: object, count: int = 1) -> "Client":
+    def ask(self, method: str, parameter: object, count: int = 1) -> Client:
         self.connection.data_received(b"".join(pack((0, id, method, [parameter])) for id in range(count)))
         return self
 

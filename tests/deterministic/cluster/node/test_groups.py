@@ -29,7 +29,7 @@ def all_led(cluster: SimulatedCluster, *, but: NodeId = "") -> bool:
     return all(cluster.leader(group) not in (None, but) for group in cluster.groups)
 
 
-def leading(cluster: SimulatedCluster, group: str) -> tuple[Replica, "Leader[object]"]:  # type: ignore[type-var]
+def leading(cluster: SimulatedCluster, group: str) -> tuple[Replica, Leader[object]]:  # type: ignore[type-var]
     [found] = [replica for replica in cluster.replicas(group) if replica.node == cluster.leader(group)]
     assert isinstance(found.core, Raft) and isinstance(found.core.state.role, Leader)
     return found, found.core.state.role  # type: ignore[return-value]

@@ -21,7 +21,7 @@ class Pair:
         self.sender, self.receiver = World(path / "sender"), World(path / "receiver")
         self.lost: list[Message] = []
 
-    async def begin(self) -> "Pair":
+    async def begin(self) -> Pair:
         await self.sender.begin()
         await self.receiver.begin()
         await self.sender.commit_words(*BIG)

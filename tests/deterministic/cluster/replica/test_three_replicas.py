@@ -52,7 +52,7 @@ class SlowDisk:
 class ClusterNode:
     """One node."""
 
-    def __init__(self, cluster: "Cluster", name: NodeId, path: Path) -> None:
+    def __init__(self, cluster: Cluster, name: NodeId, path: Path) -> None:
         self.cluster, self.name = cluster, name
         self.disk, self.words = SlowDisk(), Words()
         self.work = ReplicaSnapshots(SnapshotStore(path), self, cluster.start, SNAPSHOT_BYTES)
@@ -90,7 +90,7 @@ class Cluster:
         self.tasks.add(task)
         task.add_done_callback(self.tasks.discard)
 
-    async def begin(self) -> "Cluster":
+    async def begin(self) -> Cluster:
         for seat in self.seats.values():
             await seat.work.attach(seat.replica, None)
         return self

@@ -35,7 +35,7 @@ class HeartbeatAnsweringCore(IdleCore):
 class Group:
     """EffectHandler, disk and network of one driver; all groups write into one event list."""
 
-    def __init__(self, name: str, core: ScriptedCore, world: "World") -> None:
+    def __init__(self, name: str, core: ScriptedCore, world: World) -> None:
         self.name, self.core, self.world = name, core, world
         self.applied = 0
         self.check_count = 0

@@ -50,7 +50,7 @@ class Accounts(NamedTuple):
                 rights |= having_leases(group)
         return rights >= ADMINISTER or rights >= needs
 
-    def after(self, change: str, name: str, argument=None) -> "Accounts":
+    def after(self, change: str, name: str, argument=None) -> Accounts:
         grants, roles, secrets = map(dict, self)
         match change:
             case "role allow":

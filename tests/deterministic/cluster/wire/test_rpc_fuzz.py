@@ -23,7 +23,7 @@ near_requests = st.tuples(
 )
 
 
-def fed(pieces: list[bytes]) -> tuple[ServerConnection, "Wire"]:
+def fed(pieces: list[bytes]) -> tuple[ServerConnection, Wire]:
     """Returns a connection without a socket that has received these chunks. It must not raise."""
     server = Server()
     methods = {

@@ -87,7 +87,7 @@ class SingleNode:
         self.hear(leader, BeginQuorumEpoch(epoch))
         return self.last(Fetch)
 
-    def lead(self) -> "SingleNode":
+    def lead(self) -> SingleNode:
         """Win an election by the vote of n2."""
         core = self.core
         while not isinstance(core.state.role, PreCandidate):

@@ -114,7 +114,7 @@ def test_no_budget_makes_an_invalid_history_valid() -> None:
         assert Validity.VALID is not verdict.answer, seconds
 
 
-def ask(numbers: "count[int]") -> Callable[[Random], Asked]:
+def ask(numbers: count[int]) -> Callable[[Random], Asked]:
     def asked(rng: Random) -> Asked:
         key = f"k{rng.randrange(10)}"
         match rng.choice(["put", "put", "get", "get", "get", "cas", "delete"]):

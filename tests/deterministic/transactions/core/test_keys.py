@@ -30,7 +30,7 @@ class Program:
         self.tx = Coordinator(self.client, make_id=lambda size: rng.randbytes(size).hex())
         self.orders, self.stock = self.tx.keys("g1"), self.tx.keys("g2")
 
-    def run[T](self, work: Callable[["Program"], Awaitable[T]]) -> T:
+    def run[T](self, work: Callable[[Program], Awaitable[T]]) -> T:
         async def entered() -> T:
             async with self.tx:
                 return await work(self)

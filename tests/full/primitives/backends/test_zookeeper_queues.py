@@ -39,7 +39,7 @@ async def operate(backend: Backend, operation):
     return await (await backend._pool.get(LONG_S)).request(operation)
 
 
-async def pass_through(waiting: "list[asyncio.Task[LockHandle]]") -> None:
+async def pass_through(waiting: list[asyncio.Task[LockHandle]]) -> None:
     for index, each in enumerate(waiting):
         hold = await asyncio.wait_for(each, PATIENCE_S)
         assert not any(later.done() for later in waiting[index + 1 :])

@@ -22,7 +22,7 @@ class ChaosTerminal(Terminal):
         assert isinstance(answer, dict)
         return answer
 
-    def hold(self, *words: str) -> "subprocess.Popen[str]":
+    def hold(self, *words: str) -> subprocess.Popen[str]:
         """Runs a fault in the foreground, and returns once the command has reported it."""
         running = self.begin("chaos", *words)
         assert running.stdout is not None

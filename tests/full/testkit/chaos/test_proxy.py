@@ -36,7 +36,7 @@ class Control:
         assert proxy is not None
         self._session = aiohttp.ClientSession(f"http://{proxy.control}")
 
-    async def __aenter__(self) -> "Control":
+    async def __aenter__(self) -> Control:
         return self
 
     async def __aexit__(self, *error: object) -> None:

@@ -16,7 +16,7 @@ peer = "127.0.0.1:3"
 """
 
 
-def quorate(*words: str) -> "subprocess.CompletedProcess[str]":
+def quorate(*words: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run([sys.executable, "-m", "quorate.cli.main", *words], capture_output=True, text=True, timeout=120)
 
 

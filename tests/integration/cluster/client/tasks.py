@@ -9,11 +9,11 @@ from quorate.cluster.client import Client
 from quorate.errors import QuorateError
 
 
-def start(work: Coroutine[object, object, object]) -> "asyncio.Task[object]":
+def start(work: Coroutine[object, object, object]) -> asyncio.Task[object]:
     return asyncio.get_running_loop().create_task(work)
 
 
-async def failure(task: "asyncio.Task[object]") -> QuorateError:
+async def failure(task: asyncio.Task[object]) -> QuorateError:
     """Returns the exception that the task raised."""
     with pytest.raises(QuorateError) as caught:
         await task

@@ -30,7 +30,7 @@ class Node:
     def _on_lost(self, peer: NodeId) -> None:
         self.lost.append(peer)
 
-    async def listen(self, address: str = "") -> "Node":
+    async def listen(self, address: str = "") -> Node:
         await self.network.listen(address or reserved_address())
         self.identity.address = f"127.0.0.1:{self.network.port}"
         return self

@@ -30,7 +30,7 @@ class Bench:
         self.compactor = Compactor(client, lambda: "hot")
 
     @classmethod
-    async def of(cls, cluster: FakeCluster) -> "Bench":
+    async def of(cls, cluster: FakeCluster) -> Bench:
         return cls(cluster, await cluster.connected(exactly_once=False))
 
     async def rounds(self, *values: str) -> None:

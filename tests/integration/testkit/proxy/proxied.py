@@ -44,7 +44,7 @@ class Node:
 class World:
     """Three nodes, and a proxy in between."""
 
-    async def begin(self, timing: PreciseTiming | None = None) -> "World":
+    async def begin(self, timing: PreciseTiming | None = None) -> World:
         self.nodes = {name: Node(name) for name in NAMES}
         for node in self.nodes.values():
             await node.network.listen(reserved_address())
@@ -105,7 +105,7 @@ class Api:
         self.world = world
         self.control = Control(world.proxy)
 
-    async def begin(self) -> "Api":
+    async def begin(self) -> Api:
         await self.control.listen("127.0.0.1:0")
         self._keeping = asyncio.create_task(self.control.transactions.maintain_ports())
         self.session = aiohttp.ClientSession(f"http://{self.control.address}")

@@ -20,7 +20,7 @@ class Order(Base):
     customer: Mapped[str] = mapped_column(String(40))
     state: Mapped[str] = mapped_column(String(10), server_default="new")
     version: Mapped[int] = mapped_column()
-    lines: Mapped[list["Line"]] = relationship(cascade="all, delete-orphan")
+    lines: Mapped[list[Line]] = relationship(cascade="all, delete-orphan")
     __mapper_args__ = {"version_id_col": version}
 
 

@@ -9,7 +9,7 @@ from sqlalchemy import create_engine, event, text
 from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import Session
 
-from quorate.transactions.application.sql import asyncpg_internals, sqlalchemy_internals as internals
+from quorate.transactions.application.sql import sqlalchemy_internals as internals
 from quorate.transactions.application.sql.cursors import BufferedCursor
 from tests.support.databases import Server
 
@@ -58,12 +58,9 @@ async def test_a_result_reads_from_a_replaced_cursor() -> None:
         await internals.greenlet_spawn(engine.sync_engine.dispose)
 
 
-@pytest.mark.parametrize("is_workaround_forced", [False, True])
-async def test_asyncpg_opens_a_cursor_only_inside_a_transaction(postgresql: Server, monkeypatch, is_workaround_forced: bool) -> None:
-    if is_workaround_forced:
-        monkeypatch.setattr(asyncpg_internals, "_is_old", lambda: True)
+async def test_asyncpg_opens_a_cursor_only_inside_a_transaction(postgresql: Server) -> None:
     connection = await asyncpg.connect(postgresql.url(await postgresql.new_database(), "asyncpg").replace("+asyncpg", ""))
-    send = asyncpg_internals.asyncpg_sender(connection)
+    send = connection.execute
     try:
         await send("BEGIN")
         assert [1] == [row[0] async for row in connection.cursor("SELECT 1")]

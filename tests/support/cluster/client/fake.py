@@ -38,7 +38,7 @@ def _split_batch(connection: ServerConnection, id: int, group: str, data: bytes)
 class FakeNode:
     """One node. `requests` records its requests; `errors` are raised for the next proposals and queries, one each."""
 
-    def __init__(self, cluster: "FakeCluster", name: str, number: int) -> None:
+    def __init__(self, cluster: FakeCluster, name: str, number: int) -> None:
         self.cluster = cluster
         self.name = name
         self.number = number
@@ -286,7 +286,7 @@ class FakeCluster:
         self.timing = VirtualClock(1_000)
         self._clients: list[Client] = []
 
-    async def __aenter__(self) -> "FakeCluster":
+    async def __aenter__(self) -> FakeCluster:
         for node in self.nodes.values():
             await node.start()
         return self

@@ -225,7 +225,7 @@ class World:
         self.applier = self.replica.applier
         self._serial = 0
 
-    async def begin(self, recovered: Snapshot | None = None) -> "World":
+    async def begin(self, recovered: Snapshot | None = None) -> World:
         await self.work.attach(self.replica, recovered)
         self.pass_time(0)
         return self

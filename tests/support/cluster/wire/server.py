@@ -20,7 +20,7 @@ class Server:
         self.port = 0
         self._server: asyncio.Server | None = None
 
-    async def __aenter__(self) -> "Server":
+    async def __aenter__(self) -> Server:
         methods = {
             "echo": Method(self._echo, (bytes,)),
             "add": Method(lambda connection, id, a, b: connection.reply(id, a + b), (int, int)),

@@ -93,7 +93,7 @@ PARTS = {Kind.GATHER: Kind.BRANCH, Kind.TASK_GROUP: Kind.BRANCH, Kind.STEP: Kind
 class Node:
     id: int
     kind: Kind
-    children: tuple["Node", ...] = ()
+    children: tuple[Node, ...] = ()
     database: str = ""
     seconds: float = 0
     """A delay, a time limit, or the duration of an action's compensation."""
@@ -105,7 +105,7 @@ class Node:
     def __str__(self) -> str:
         return f"{self.kind} {self.id}"
 
-    def walk(self) -> Iterator["Node"]:
+    def walk(self) -> Iterator[Node]:
         yield self
         for child in self.children:
             yield from child.walk()
@@ -126,7 +126,7 @@ class Place(NamedTuple):
     """The database of the innermost enclosing session block."""
     inside: frozenset[Kind] = frozenset()
 
-    def within(self, node: Node) -> "Place":
+    def within(self, node: Node) -> Place:
         place = self._replace(parent=node.kind, inside=self.inside | {node.kind})
         if node.kind is Kind.SESSION:
             return place._replace(session=node.database, held=node.database)

@@ -41,7 +41,7 @@ class Ledger:
         return await self.scalar("SELECT balance FROM account WHERE id = 1")
 
     @asynccontextmanager
-    async def application(self, way: str, database: Any = None, **options: Any) -> AsyncIterator["Application"]:
+    async def application(self, way: str, database: Any = None, **options: Any) -> AsyncIterator[Application]:
         application = Application(Coordinator(data=self.data, service="shop"), way, database or self.url, **options)
         async with application.tx:
             yield application

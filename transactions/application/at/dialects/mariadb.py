@@ -197,7 +197,7 @@ class MariaDBImageDialect(ImageDialect):
         match image:
             case str():
                 return f"_utf8mb4 x'{image.encode().hex()}'"
-            case int():  # Older versions of asyncmy cannot send all BIGINT UNSIGNED values.
+            case int():
                 return f"{image:d}"
             case bytes():
                 return f"_binary x'{image.hex()}'"

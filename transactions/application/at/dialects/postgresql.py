@@ -129,7 +129,7 @@ class TableId(int):
     name: str
     is_partitioned: bool
 
-    def __new__(cls, oid: int, name: str, *, is_partitioned: bool) -> "TableId":
+    def __new__(cls, oid: int, name: str, *, is_partitioned: bool) -> TableId:
         self = super().__new__(cls, oid)
         self.name, self.is_partitioned = name, is_partitioned
         return self

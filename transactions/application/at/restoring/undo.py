@@ -25,7 +25,7 @@ The limit applies to two searches: one for a row order that satisfies the constr
 Failure = tuple[Restoration, str]
 
 
-def undo(capture: CaptureContext, steps: Sequence[UndoStep], later: Sequence[UndoStep] = ()) -> "UndoPass":
+def undo(capture: CaptureContext, steps: Sequence[UndoStep], later: Sequence[UndoStep] = ()) -> UndoPass:
     """Undoes the steps within the connection's transaction. Transient errors propagate, so that the caller can retry.
 
     `later` holds the changes of later branches that were not undone.
@@ -38,7 +38,7 @@ def undo(capture: CaptureContext, steps: Sequence[UndoStep], later: Sequence[Und
     return undo_locked(capture, steps, later)
 
 
-def undo_locked(capture: CaptureContext, steps: Sequence[UndoStep], later: Sequence[UndoStep]) -> "UndoPass":
+def undo_locked(capture: CaptureContext, steps: Sequence[UndoStep], later: Sequence[UndoStep]) -> UndoPass:
     """Sets the savepoint `quorate_undo` and undoes the steps. The caller has already locked the rows."""
     capture.sql.execute("SAVEPOINT quorate_undo")
     # The statements may have relied on deferred constraints. If a constraint fails at the end, only an immediate check identifies the row.
@@ -75,7 +75,7 @@ class UndoPass:
         self._overridden: dict[tuple[QualifiedName, Identity], dict[str, TriggerOverride]] = {}
         self._failed_count = 0
 
-    def run(self, steps: Sequence[UndoStep]) -> "UndoPass":
+    def run(self, steps: Sequence[UndoStep]) -> UndoPass:
         for step in reversed(steps):
             with ExitStack() as settings:
                 self._undo_step(self.adjusted(step), settings)

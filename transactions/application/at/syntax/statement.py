@@ -81,7 +81,7 @@ class LockingRead(Statement):
     """The tables whose rows the statement locks."""
     waits: bool
     skips_locked: bool
-    probes: tuple["LockingRead", ...]
+    probes: tuple[LockingRead, ...]
     """Additional queries that lock the rows that are read by the statement's subqueries and aggregates.
 
     They are needed because the statement itself cannot return the keys of those rows.

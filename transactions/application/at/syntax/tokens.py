@@ -34,7 +34,7 @@ class Token(NamedTuple):
     """The text in uppercase, if the token can be a keyword or a symbol. For a bracketed group of tokens, this is the opening bracket."""
     name: str = ""
     """The unquoted name if the token can be an identifier."""
-    inner: "Tokens | None" = None
+    inner: Tokens | None = None
 
 
 class Tokens(tuple[Token, ...]):
@@ -47,7 +47,7 @@ class Tokens(tuple[Token, ...]):
     def word(self, index: int) -> str:
         return self[index].word if 0 <= index < len(self) else ""
 
-    def part(self, start: int, end: int | None = None) -> "Tokens":
+    def part(self, start: int, end: int | None = None) -> Tokens:
         return Tokens(self[start:end])
 
     def find(self, *phrases: str, start: int = 0) -> int:
@@ -66,11 +66,11 @@ class Tokens(tuple[Token, ...]):
     def has(self, *phrases: str) -> bool:
         return self.find(*phrases) < len(self)
 
-    def split(self, *separators: str) -> list["Tokens"]:
+    def split(self, *separators: str) -> list[Tokens]:
         cuts = [index for index, token in enumerate(self) if token.word in separators]
         return [self.part(start + 1, end) for start, end in zip([-1, *cuts], [*cuts, len(self)])] if self else []
 
-    def groups(self) -> Iterator["Tokens"]:
+    def groups(self) -> Iterator[Tokens]:
         """Yields the contents of the brackets at all levels of nesting."""
         for token in self:
             if token.inner is not None:

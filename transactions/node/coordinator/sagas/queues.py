@@ -29,7 +29,7 @@ EXAMINED_MAX = 500
 class ConnectedSagaWorker:
     id: str
     number: int
-    sagas: Mapping[str, int] = field(default_factory=dict)
+    sagas: Mapping[str, int] = frozendict()
     """The concurrency limit of each `Run.saga` that the worker offers, or 0 if it has none."""
     executing: Container[str] = ()
     """The gids in the last poll."""

@@ -27,7 +27,7 @@ MESSAGES = 40
 class Program:
     """A process that consumes."""
 
-    def __init__(self, world: "World", id: str) -> None:
+    def __init__(self, world: World, id: str) -> None:
         self.id = id
         self.world = world
         self.has: dict[int, tuple[Message, int]] = {}

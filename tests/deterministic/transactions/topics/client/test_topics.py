@@ -26,7 +26,7 @@ class Log:
         self.failures: list[QuorateError] = []
         """The errors that the next calls raise."""
 
-    def group(self, name: str) -> "Log":
+    def group(self, name: str) -> Log:
         return self
 
     async def call(self, method: str, command: bytes, **more: object) -> bytes:

@@ -29,7 +29,7 @@ Row = dict[Column, object]
 @dataclass(eq=False)
 class ForeignKey:
     columns: list[Column]
-    parent: "Table"
+    parent: Table
     referenced: list[Column]
     actions: str
 

@@ -26,10 +26,10 @@ class Shop:
             cursor.execute(re.sub(r":(\w+)", r"%(\1)s", statement.text), parameters)
             return cursor.fetchall() if cursor.description else []
 
-    def send(self, session: "Shop", topic: str, body: object) -> None:
+    def send(self, session: Shop, topic: str, body: object) -> None:
         quorate.django.outbox.send(topic, body)
 
-    def is_first_delivery(self, session: "Shop", consumer: str, message_id: str) -> bool:
+    def is_first_delivery(self, session: Shop, consumer: str, message_id: str) -> bool:
         return quorate.django.is_first_delivery(consumer, message_id)
 
 

@@ -38,7 +38,7 @@ COMPENSATION_S = 0.05
 class Member(ServiceProcess):
     """With `has_actions=False`, the process is an outsider, which can neither execute nor compensate a run."""
 
-    def __init__(self, world: "World", *, has_actions: bool = True) -> None:
+    def __init__(self, world: World, *, has_actions: bool = True) -> None:
         super().__init__(world.cluster, "shop", {"shop": world.server} if has_actions else {})
         self._world = world
         self.is_serving = False

@@ -20,7 +20,7 @@ SNAPSHOT_INTERVAL = 11
 
 
 class Nemesis:
-    def __init__(self, world: "World") -> None:
+    def __init__(self, world: World) -> None:
         self._world, self._cluster = world, world.cluster
         self._victim = world.members[0]
 

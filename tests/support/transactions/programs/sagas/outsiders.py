@@ -32,7 +32,7 @@ async def insist(request: Callable[[], Awaitable]):
 
 
 class Outsider:
-    def __init__(self, world: "World", program: Program) -> None:
+    def __init__(self, world: World, program: Program) -> None:
         self._world, self._program, self._member = world, program, world.outsider
         self._handle = self._member.sagas[program.name].get(program.name)
         self._record = partial(self._member.record, program.name)

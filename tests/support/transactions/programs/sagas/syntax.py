@@ -77,8 +77,8 @@ class Operation(NamedTuple):
     endings: tuple[Ending, ...] = ()
     """The endings of the first calls, in whichever process they are made. Later calls return."""
     is_caught: bool = False
-    body: tuple["Operation", ...] = ()
-    cleanup: tuple["Operation", ...] = ()
+    body: tuple[Operation, ...] = ()
+    cleanup: tuple[Operation, ...] = ()
     is_attempted: bool = False
     """True if the action is called through `saga.attempt`."""
     names: tuple[str, ...] = ()

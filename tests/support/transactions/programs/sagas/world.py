@@ -34,7 +34,7 @@ def execute(scenario: Scenario) -> History:
 class ObservedServer(Server):
     """Records each row as an event at the moment of its commit."""
 
-    def __init__(self, world: "World") -> None:
+    def __init__(self, world: World) -> None:
         super().__init__("shop", Random(world.scenario.seed), is_serial=False)
         self._world, self._row_count = world, 0
         self.execute(SCHEMA)

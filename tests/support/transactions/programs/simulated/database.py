@@ -119,7 +119,7 @@ class Connection:
 
     isolation_level = ""
 
-    def __init__(self, server: Server, connections: list["Connection"]) -> None:
+    def __init__(self, server: Server, connections: list[Connection]) -> None:
         self._server = server
         self._connection = True  # SQLAlchemy reads this attribute of aiosqlite to see whether the connection is open.
         self._transaction: Transaction | None = None
@@ -133,7 +133,7 @@ class Connection:
             raise ValueError("no active connection")
         return self._transaction is not None
 
-    def cursor(self) -> "Cursor":
+    def cursor(self) -> Cursor:
         return Cursor(self)
 
     async def execute(self, sql: str, parameters: tuple = ()) -> Result:
@@ -218,7 +218,7 @@ class Cursor:
         self._connection = connection
         self._rows, self.description, self.rowcount, self.lastrowid = Result()
 
-    async def __aenter__(self) -> "Cursor":
+    async def __aenter__(self) -> Cursor:
         return self
 
     def __await__(self):  # SQLAlchemy 2.0 awaits a new cursor instead of entering it.

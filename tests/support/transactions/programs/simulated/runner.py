@@ -29,7 +29,7 @@ SETTINGS = RunSettings(nodes=1, timing=TimingConfig(election_timeout_ms=3000, he
 
 
 class Member(ServiceProcess):
-    def __init__(self, world: "SimulatedWorld", service: str) -> None:
+    def __init__(self, world: SimulatedWorld, service: str) -> None:
         super().__init__(world.cluster, service, world.servers)
         self._world = world
         self.app = AsyncApplication(self.coordinator, self.client, self.engines, self._record)

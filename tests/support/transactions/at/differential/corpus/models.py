@@ -50,10 +50,10 @@ class User(Base):
     name: Mapped[str | None]
     settings: Mapped[dict | None]
     updated_at: Mapped[datetime] = mapped_column(server_default=func.now(), onupdate=func.now())
-    orders: Mapped[list["Order"]] = relationship(back_populates="user", cascade="all, delete-orphan", order_by="Order.id")
-    profile: Mapped["Profile | None"] = relationship(cascade="all, delete-orphan", passive_deletes=True)
-    wished: Mapped[list["Product"]] = relationship(secondary=wishes)
-    roles: Mapped[list["Role"]] = relationship(secondary=user_roles)
+    orders: Mapped[list[Order]] = relationship(back_populates="user", cascade="all, delete-orphan", order_by="Order.id")
+    profile: Mapped[Profile | None] = relationship(cascade="all, delete-orphan", passive_deletes=True)
+    wished: Mapped[list[Product]] = relationship(secondary=wishes)
+    roles: Mapped[list[Role]] = relationship(secondary=user_roles)
 
 
 class Role(Base):
@@ -80,7 +80,7 @@ class Category(Base):
     id: Mapped[int] = mapped_column(primary_key=True)
     parent_id: Mapped[int | None] = mapped_column(ForeignKey("categories.id", ondelete="CASCADE"))
     name: Mapped[str]
-    children: Mapped[list["Category"]] = relationship(passive_deletes=True)
+    children: Mapped[list[Category]] = relationship(passive_deletes=True)
 
 
 class Product(Base):
@@ -91,7 +91,7 @@ class Product(Base):
     price: Mapped[Decimal]
     stock: Mapped[int] = mapped_column(server_default="0")
     category: Mapped[Category | None] = relationship()
-    tags: Mapped[list["Tag"]] = relationship(secondary=product_tags)
+    tags: Mapped[list[Tag]] = relationship(secondary=product_tags)
 
 
 class Tag(Base):
@@ -106,7 +106,7 @@ class Order(Base):
     user_id: Mapped[int] = mapped_column(ForeignKey("users.id"))
     status: Mapped[Status] = mapped_column(default=Status.NEW)
     user: Mapped[User] = relationship(back_populates="orders")
-    lines: Mapped[list["Line"]] = relationship(cascade="all, delete-orphan", passive_deletes=True, order_by="Line.number")
+    lines: Mapped[list[Line]] = relationship(cascade="all, delete-orphan", passive_deletes=True, order_by="Line.number")
 
 
 class Line(Base):

@@ -58,7 +58,7 @@ async def _leave_a_cancellation_count() -> None:
 class Member(ServiceProcess):
     """With `has_actions=False`, the process is an outsider, which can neither execute nor compensate a run."""
 
-    def __init__(self, world: "World", release: Release, names: tuple[str, ...], *, has_actions: bool = True) -> None:
+    def __init__(self, world: World, release: Release, names: tuple[str, ...], *, has_actions: bool = True) -> None:
         super().__init__(world.cluster, "shop", {})
         self._world, self.release = world, release
         self.should_leave, self.is_gone = asyncio.Event(), asyncio.Event()

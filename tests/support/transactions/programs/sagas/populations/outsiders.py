@@ -34,7 +34,7 @@ async def insist(request: Callable[[], Awaitable]):
 
 
 class Customer:
-    def __init__(self, world: "World", run: Run) -> None:
+    def __init__(self, world: World, run: Run) -> None:
         self._world, self._run, self._saga = world, run, world.population.saga(run.saga)
         self._handle = world.outsider.sagas[run.saga, run.version].get(run.id)
         self._record = partial(world.outsider.record, run, 0)
