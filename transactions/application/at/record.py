@@ -2,10 +2,6 @@
 
 Format 2 is the msgpack array `[2, steps, null]`. A step is `[settings, tables]`, and a table is `[qualified name, columns, key, written,
 changes]`. A change is `[before, after]`, where each item is either null or a map from a column index to its image.
-
-An older release may have left records of format 1 in `quorate_undo`. That format is `[1, left, steps]`. `left` lists the final state of all
-rows as `[qualified name, columns, rows, keys of deleted rows]`. `steps` lists `[kind, qualified name, columns, before images]` for each
-statement, latest first. Every row begins with the table's primary key.
 """
 
 from collections.abc import Iterable, Sequence
@@ -15,8 +11,8 @@ from typing import Any, NamedTuple
 
 from msgpack import ExtType, packb, unpackb
 
-from quorate.transactions.application.at.catalog import Catalog, QualifiedName, Settings, Table
-from quorate.transactions.application.at.rows import Identity, Row, RowAccess, identity
+from quorate.transactions.application.at.catalog import QualifiedName, Settings
+from quorate.transactions.application.at.rows import Row
 from quorate.transactions.application.at.sql import SqlExecutor
 
 FORMAT = 2
@@ -56,7 +52,6 @@ class UndoStep(NamedTuple):
 def pack(steps: Iterable[UndoStep]) -> bytes:
     """Encodes the steps, which must be in execution order."""
     encoded = [(dict(step.settings), [_encoded(table) for table in step.tables]) for step in steps]
-    # Older releases can report an unsupported format only if the array has three items.
     packed: bytes = packb((FORMAT, encoded, None), default=_extension)
     return packed
 
@@ -124,39 +119,3 @@ def _from_extension(code: int, data: bytes) -> object:
             return timedelta(days, seconds, microseconds)
         case _:
             raise ValueError(f"the undo record has a value with the unknown extension type {code}")
-
-
-def steps_of_format_1(
-    catalog: Catalog, rows: RowAccess, left: Sequence[Any], steps: Sequence[Any], recorded_settings: str
-) -> list[UndoStep]:
-    """Converts a format 1 record to steps. The after image of each statement is derived by working backwards from the final state."""
-
-    def row_of(table: Table, columns: Sequence[str], values: Sequence[Any]) -> Row:
-        return {
-            name: rows.images.image_of_format_1(rows.sql, column, image, recorded_settings) if column else image
-            for name, image in zip(columns, values)
-            if not ((column := table.columns.get(name)) and name not in table.stored)
-        }
-
-    state: dict[tuple[QualifiedName, Identity], Row | None] = {}
-    for qualified_name, columns, present, _ in left:
-        table = catalog.table(qualified_name)
-        state |= {(qualified_name, identity(table, row)): row for row in (row_of(table, columns, values) for values in present)}
-    settings = rows.images.settings_of_format_1(recorded_settings)
-    found = []
-    for kind, qualified_name, columns, images in steps:
-        table, changes = catalog.table(qualified_name), []
-        for before in (row_of(table, columns, values) for values in images):
-            key = qualified_name, identity(table, before)
-            after = state.get(key)
-            if kind == "update" and after is not None:
-                changed = [name for name in before if name in table.key or before[name] != after[name]]
-                changes.append(Change({name: before[name] for name in changed}, {name: after[name] for name in changed}))
-                state[key] = after | before
-            else:
-                changes.append(Change(None, after) if kind == "insert" else Change(before, None))
-                state[key] = changes[-1].before
-        # Format 1 does not record which columns the statement assigned, so every changed column is compared.
-        names = dict.fromkeys(name for change in changes for row in change for name in row or ())
-        found.append(UndoStep(settings, [TableChanges(qualified_name, tuple(names), table.key, tuple(names), changes)]))
-    return found[::-1]

@@ -96,14 +96,6 @@ class ImageDialect(SchemaReader):
         """Applies session settings for the duration of the `with` block."""
         yield
 
-    def settings_of_format_1(self, recorded: str) -> Settings:
-        """Converts the `settings` column that accompanies an undo record of format 1."""
-        return {}
-
-    def image_of_format_1(self, sql: SqlExecutor, column: Column, image: Any, recorded: str) -> Any:
-        """Converts a column value from a format 1 undo record to the current representation."""
-        return image
-
     # Side effects and errors
 
     @abstractmethod

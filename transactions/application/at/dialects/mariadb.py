@@ -242,18 +242,6 @@ class MariaDBImageDialect(ImageDialect):
             with suppress(*ignored):
                 sql.rows(change, *previous)
 
-    def settings_of_format_1(self, recorded: str) -> Settings:
-        return {"time_zone": "+00:00"}
-
-    def image_of_format_1(self, sql: SqlExecutor, column: Column, image: Any, recorded: str) -> Any:
-        """Converts a value from a format 1 undo record. That format stores a TIMESTAMP as local time, together with the session's time
-        zone.
-        """
-        if column.type != "timestamp" or not isinstance(image, datetime):
-            return image
-        [(in_utc,)] = sql.rows("SELECT CAST(CONVERT_TZ({0}, {1}, '+00:00') AS CHAR)", image, recorded)
-        return datetime.fromisoformat(in_utc).replace(tzinfo=UTC)
-
     def count_writes(self, sql: SqlExecutor) -> Counter[Hashable]:
         return Counter({None: sum(int(count) for _, count in sql.rows(COUNTS))})
 

@@ -283,9 +283,6 @@ class PostgreSQLImageDialect(ImageDialect):
         yield  # After an error, rolling back the transaction also restores the settings.
         apply(different)
 
-    def settings_of_format_1(self, recorded: str) -> Settings:
-        return dict(zip(SETTINGS, recorded.split(";")))
-
     def count_writes(self, sql: SqlExecutor) -> Counter[Hashable]:
         return _counts(sql.rows(_with_counts(f"SELECT {TRACKS}")))
 

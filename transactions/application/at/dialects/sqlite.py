@@ -119,9 +119,6 @@ class SQLiteImageDialect(ImageDialect):
     def value(self, sql: SqlExecutor, column: Column, image: Any) -> str:
         return sql.bind(image[0] if isinstance(image, tuple) else image)
 
-    def image_of_format_1(self, sql: SqlExecutor, column: Column, image: Any, recorded: str) -> Any:
-        return self.decoded(column, image)
-
     def is_exactly(self, sql: SqlExecutor, column: Column, expression: str, image: Any) -> str:
         value = self.value(sql, column, image)
         same_type = f" AND typeof({expression}) = typeof({value})" * (column.type.upper() in NO_AFFINITY)

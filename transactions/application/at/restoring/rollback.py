@@ -12,7 +12,8 @@ from sqlalchemy.ext.asyncio import AsyncConnection
 from quorate.errors import BadRequest, Unavailable
 from quorate.transactions.application.at.capturing.capture import CaptureContext
 from quorate.transactions.application.at.dialects.base import ImageDialect
-from quorate.transactions.application.at.record import FORMAT, UndoStep, check_record_size, decode, pack, steps_of, steps_of_format_1
+from quorate.transactions.application.at.record import FORMAT, UndoStep, check_record_size, decode, pack, steps_of
+from quorate.transactions.application.at.restoring import format_1
 from quorate.transactions.application.at.restoring.undo import UndoPass, undo
 from quorate.transactions.application.at.restoring.writer import NotRestored, attempt
 from quorate.transactions.application.at.sql import SqlExecutor
@@ -111,4 +112,4 @@ def _steps(capture: CaptureContext, found: UndoLogRow) -> list[UndoStep]:
     if format == FORMAT:
         return steps_of(first)
     with attempt(capture):
-        return steps_of_format_1(capture.catalog, capture.rows, first, second, found.settings)
+        return format_1.steps_of(capture.catalog, capture.rows, first, second, found.settings)
