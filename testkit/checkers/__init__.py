@@ -5,4 +5,4 @@ lazy from quorate.testkit.checkers.histories.files import read as read
 lazy from quorate.testkit.checkers.histories.recorded_client import RecordedClient as RecordedClient
 lazy from quorate.testkit.checkers.histories.recorder import Recorder as Recorder
 
-globals()["__all__"] = [name for name in dir() if not name.startswith("_")]  # Type checkers read the imports instead.
+globals()["__all__"] = [name for name in dir() if name[0].isalpha()]  # Type checkers read the imports instead.

@@ -46,22 +46,21 @@ def with_owners(operations: Sequence[Operation]) -> list[Operation]:
     ]
 
 
-class Lock(Model):
-    name = "lock"
-    summary = "locks: acquire and release, one owner at a time, increasing fencing tokens"
-    functions: Mapping[str, str] = {
-        "acquire": "the owner, or none for the process -> true or the fencing token; false if the lock was held",
-        "release": "the owner, or none for the process -> nothing or true; false if the owner did not hold the lock",
-    }
+class OwnedModel(Model):
+    """What locks and semaphores share: `acquire` and `release` by an owner, which is the process unless the operation names one."""
+
+    _held: str
+    _acquired: tuple[type, str]
+    """The type of the result of `acquire`, and its description."""
 
     def check(self, operation: Operation) -> None:
         if not isinstance(operation.argument, str | bytes | int | None):
-            raise ValueError(f"the owner of a lock must be a string or an integer, got {operation.argument!r:.100}")
+            raise ValueError(f"the owner of a {self._held} must be a string or an integer, got {operation.argument!r:.100}")
         result = operation.result
         if operation.outcome is not Outcome.OK:
             return
-        if operation.function == "acquire" and not isinstance(result, int):
-            raise ValueError(f"the result of `acquire` must be true, false or a fencing token, got {result!r:.100}")
+        if operation.function == "acquire" and not isinstance(result, self._acquired[0]):
+            raise ValueError(f"the result of `acquire` must be {self._acquired[1]}, got {result!r:.100}")
         if operation.function == "release" and not isinstance(result, bool | None):
             raise ValueError(f"the result of `release` must be null, true or false, got {result!r:.100}")
 
@@ -69,8 +68,18 @@ class Lock(Model):
         return operation.result is False
 
     def partition(self, operations: Sequence[Operation]) -> Iterable[tuple[Key, Sequence[Operation]]]:
-        """Partitions the operations by lock. If an operation names no owner, its process is used as the owner."""
         return super().partition(with_owners(operations))
+
+
+class Lock(OwnedModel):
+    _held = "lock"
+    _acquired = int, "true, false or a fencing token"
+    name = "lock"
+    summary = "locks: acquire and release, one owner at a time, increasing fencing tokens"
+    functions: Mapping[str, str] = {
+        "acquire": "the owner, or none for the process -> true or the fencing token; false if the lock was held",
+        "release": "the owner, or none for the process -> nothing or true; false if the owner did not hold the lock",
+    }
 
     def initial(self, operations: Sequence[Operation], facts: Mapping[str, object]) -> Hashable:
         expires = facts.get("expires", False)

@@ -13,12 +13,12 @@ When recording a history, use leases that outlast every outage. A client that is
 release with an unknown outcome.
 """
 
-from collections.abc import Hashable, Iterable, Mapping, Sequence
+from collections.abc import Hashable, Mapping, Sequence
 from typing import NamedTuple
 
 from quorate.testkit.checkers.histories.history import Operation, Outcome
-from quorate.testkit.checkers.models.lock import owner_of, with_owners
-from quorate.testkit.checkers.models.model import Hint, Key, Model, Step, with_outcome
+from quorate.testkit.checkers.models.lock import OwnedModel, owner_of
+from quorate.testkit.checkers.models.model import Hint, Step, with_outcome
 
 
 class SemaphoreState(NamedTuple):
@@ -28,31 +28,15 @@ class SemaphoreState(NamedTuple):
     permits: int
 
 
-class Semaphore(Model):
+class Semaphore(OwnedModel):
+    _held = "permit"
+    _acquired = bool, "true or false"
     name = "semaphore"
     summary = "semaphores: acquire and release, no more owners at a time than permits"
     functions: Mapping[str, str] = {
         "acquire": "the owner, or none for the process -> true; false if all permits were held",
         "release": "the owner, or none for the process -> nothing or true; false if the owner had no permit",
     }
-
-    def check(self, operation: Operation) -> None:
-        if not isinstance(operation.argument, str | bytes | int | None):
-            raise ValueError(f"the owner of a permit must be a string or an integer, got {operation.argument!r:.100}")
-        result = operation.result
-        if operation.outcome is not Outcome.OK:
-            return
-        if operation.function == "acquire" and not isinstance(result, bool):
-            raise ValueError(f"the result of `acquire` must be true or false, got {result!r:.100}")
-        if operation.function == "release" and not isinstance(result, bool | None):
-            raise ValueError(f"the result of `release` must be null, true or false, got {result!r:.100}")
-
-    def is_read(self, operation: Operation) -> bool:
-        return operation.result is False
-
-    def partition(self, operations: Sequence[Operation]) -> Iterable[tuple[Key, Sequence[Operation]]]:
-        """Partitions the operations by semaphore. If an operation names no owner, its process is used as the owner."""
-        return super().partition(with_owners(operations))
 
     def initial(self, operations: Sequence[Operation], facts: Mapping[str, object]) -> Hashable:
         permits = facts.get("permits")
