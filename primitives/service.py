@@ -12,8 +12,8 @@ from quorate.cluster.http.caller import CALLER
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.node.services import HostingNode, Service, StatusLine
 from quorate.cluster.replicated_log import DEFAULT_GROUP
+from quorate.cluster.wire.methods import Method
 from quorate.cluster.wire.permissions import ANY_USER, Permission
-from quorate.cluster.wire.rpc import Method
 from quorate.primitives.backends.keys.handover.rpc_methods import LockMethods
 from quorate.primitives.ratelimit.owner import METHOD, OwnedLimits
 lazy from quorate.primitives.coordination.lock_page import fact, route

@@ -187,4 +187,4 @@ if "free-threading" in sys.version and getattr(sys.flags, "gil", None) != 1:
     raise ImportError("Quorate does not support free-threaded Python; use a standard build, or enable the GIL with PYTHON_GIL=1")
 del sys
 
-globals()["__all__"] = [name for name in dir() if not name.startswith("_")]  # Type checkers read the imports instead.
+globals()["__all__"] = [name for name in dir() if name[0].isalpha()]  # Type checkers read the imports instead.

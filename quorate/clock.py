@@ -22,7 +22,6 @@ from itertools import count
 from typing import Any, Protocol, cast
 from weakref import WeakSet
 lazy import asyncio
-lazy from asyncio import AbstractEventLoop, get_running_loop
 
 from quorate.errors import BadRequest
 
@@ -47,7 +46,7 @@ perf_counter_ns = time.perf_counter_ns
 thread_time = time.thread_time
 
 _skipped_ms = _wall_skipped_ms = 0
-adopted_loops: WeakSet[AbstractEventLoop] = WeakSet()
+adopted_loops: WeakSet[asyncio.AbstractEventLoop] = WeakSet()
 """The event loops that have been passed to `adopt`."""
 
 
@@ -83,7 +82,7 @@ def restore_wall_clock() -> None:
     _wall_skipped_ms = 0
 
 
-def adopt(loop: AbstractEventLoop) -> None:
+def adopt(loop: asyncio.AbstractEventLoop) -> None:
     """Makes the clock of one of asyncio's own loops follow `skip` and ignore freezegun. The clock continues from its current reading."""
     if loop not in adopted_loops:
         adopted_loops.add(loop)
@@ -91,7 +90,7 @@ def adopt(loop: AbstractEventLoop) -> None:
         loop.time = lambda: origin_s + monotonic() + _skipped_ms / 1000  # type: ignore[method-assign]
 
 
-def unfrozen(loop: AbstractEventLoop) -> AbstractEventLoop:
+def unfrozen(loop: asyncio.AbstractEventLoop) -> asyncio.AbstractEventLoop:
     """Returns an application's loop, after adopting it if freezegun could stop its timers. A loop with its own clock is left alone."""
     if "freezegun" in sys.modules and getattr(loop.time, "__module__", None) == "asyncio.base_events":
         adopt(loop)
@@ -160,7 +159,7 @@ class LoopTiming:
     """Implements Timing and PreciseTiming with the timers of the running event loop. It reads the boot clock by default."""
 
     def __init__(self, clock: Clock | None = None) -> None:
-        self._running_loop = get_running_loop
+        self._running_loop = asyncio.get_running_loop
         self.now_ms: Callable[[], int] = (clock or BootClock()).now_ms
         self.now_ns = ns_reader(clock)
 
@@ -175,7 +174,7 @@ class LoopTiming:
         return self._first_loop.call_later(max(0, when_ns - self.now_ns()) / NS_PER_S, callback)
 
     @cached_property
-    def _first_loop(self) -> AbstractEventLoop:
+    def _first_loop(self) -> asyncio.AbstractEventLoop:
         """The event loop that was running when `call_at` was first called.
 
         The loop is cached because looking it up costs a system call. This is safe for the fault injection proxy, which has only one loop

@@ -59,7 +59,7 @@ def unlock_file(fd: int) -> None:
 
 def usable_core_count() -> int:
     """Returns the number of cores that this process may run on. Only Linux reports a restriction to some of the machine's cores."""
-    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    return os.process_cpu_count() or 1
 
 
 def permissions_of_others(mode: int) -> int:

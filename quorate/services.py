@@ -8,8 +8,9 @@ lazy from typer import Context
 from quorate.cluster.http.samples import Distribution, Sample
 from quorate.cluster.node.services import HostingNode, Service, ServicePort, StatusLine
 from quorate.cluster.replica.life_cycle import ReplicaState
+from quorate.cluster.wire.methods import Method
 from quorate.cluster.wire.permissions import ADMINISTRATOR, ANY_USER, ANYBODY, OPERATOR, Permission, Verb, audited
-from quorate.cluster.wire.rpc import Method, ServerConnection
+from quorate.cluster.wire.rpc import ServerConnection
 from quorate.protocols.core import Clock, Entry, MemoryUse, StateMachine
 lazy from quorate.cli.invocation import Invocation
 lazy from quorate.cluster.client import Client

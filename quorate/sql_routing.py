@@ -18,8 +18,8 @@ from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary, ref
 
-from sqlalchemy import event
-from sqlalchemy.engine import Connection, Engine, ExceptionContext
+lazy from sqlalchemy import event
+lazy from sqlalchemy.engine import Connection, Engine, ExceptionContext
 
 ON_PRIMARY = "/*NO LOAD BALANCE*/ "
 """The prefix that makes Pgpool-II send a PostgreSQL statement to the primary. Inside a transaction, the later statements follow it."""

@@ -14,6 +14,7 @@ docs/guides/transactions/overview.md describes the transaction modes and how to 
 node loads no database driver.
 """
 
+lazy from quorate.errors import Refused as Refused
 lazy from quorate.sql_tables import alembic_filter as alembic_filter
 lazy from quorate.transactions.application.actions.actions import branch_key as branch_key
 lazy from quorate.transactions.application.actions.writes import allow_writes as allow_writes
@@ -44,7 +45,6 @@ lazy from quorate.transactions.model.errors import (
     NotJoined as NotJoined,
     NoTransaction as NoTransaction,
     Outcome as Outcome,
-    Refused as Refused,
     RolledBack as RolledBack,
     RollingBack as RollingBack,
     StepFailed as StepFailed,
@@ -52,4 +52,4 @@ lazy from quorate.transactions.model.errors import (
 )
 lazy from quorate.transactions.model.sagas.status import SagaStatus as SagaStatus, SagaStepStatus as SagaStepStatus
 
-globals()["__all__"] = [name for name in dir() if not name.startswith("_")]  # Type checkers read the imports instead.
+globals()["__all__"] = [name for name in dir() if name[0].isalpha()]  # Type checkers read the imports instead.

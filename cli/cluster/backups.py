@@ -31,10 +31,11 @@ from quorate.text import counted
 lazy from quorate.clock import unix_ms
 lazy from quorate.cluster.backup import merging, verification
 lazy from quorate.cluster.backup.contents import BackupContents
+lazy from quorate.cluster.backup.copies import Source
 lazy from quorate.cluster.backup.disk import DiskBackupResult, take_from_disk
 lazy from quorate.cluster.backup.files import new_file
 lazy from quorate.cluster.backup.merging import MergeChoice
-lazy from quorate.cluster.backup.rescue import Source, rescue, take_from_single
+lazy from quorate.cluster.backup.rescue import rescue, take_from_single
 lazy from quorate.cluster.backup.taking import report_done, take
 lazy from quorate.cluster.backup.verification import VerifiedBackup
 lazy from quorate.cluster.client import Client

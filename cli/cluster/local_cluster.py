@@ -32,8 +32,9 @@ lazy from quorate.cli.cluster.seeding import create_from
 lazy from quorate.cluster.config.settings import UNSAFE
 lazy from quorate.cluster.etcd.service import MISSING_EXTRA, has_extra
 lazy from quorate.cluster.local import LocalCluster, NoLocalCluster
-lazy from quorate.cluster.local.directory import Directory, LocalError, checked_settings
+lazy from quorate.cluster.local.directory import Directory, checked_settings
 lazy from quorate.cluster.security.tls.credentials import files_of
+lazy from quorate.cluster.targets.records import LocalError
 lazy from quorate.inputs.values import merged
 
 NODES_DEFAULT = 3

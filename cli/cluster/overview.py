@@ -16,7 +16,7 @@ from quorate.clock import sleep_blocking, unix_ms
 from quorate.cluster.founding import founding_problem
 from quorate.cluster.overview.diagnosis import describe_faults, describe_state, link_alarms, low_disks, other_groups, spare, store_size
 from quorate.cluster.overview.view import View
-from quorate.cluster.replicated_log import DEFAULT_GROUP
+from quorate.cluster.replicated_log import DEFAULT_GROUP, OLDEST_PROTOCOL_VERSION, WAY_FORWARD
 from quorate.units import format_duration
 
 REFRESH_S = 0.5
@@ -107,6 +107,8 @@ def _lines(view: View, notes: Iterable[str]) -> Iterator[str]:
     yield from store_size(view)
     if any(node.reported and node.reported.ready and not node.reported.upgrade_finished for node in view.nodes):
         yield "An upgrade is not finished, so the cluster still behaves like the earlier release. See `quorate upgrade status`."
+    if too_old := [node.name for node in view.nodes if node.reported and 0 < node.reported.protocol < OLDEST_PROTOCOL_VERSION]:
+        yield f"This release cannot work with the release of {', '.join(too_old)}: {WAY_FORWARD}."
     if view.last_backup_unix_ms:
         yield f"Last backup: {format_duration(max(0, unix_ms() - view.last_backup_unix_ms))} ago."
     for text in link_alarms(view):

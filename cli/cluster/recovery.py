@@ -17,6 +17,7 @@ from quorate.errors import QuorateError
 lazy from quorate.clock import unix_ms
 lazy from quorate.cluster.backup import files, rescue, restoring, verification
 lazy from quorate.cluster.backup.contents import UserInclusion
+lazy from quorate.cluster.backup.copies import Source
 lazy from quorate.cluster.backup.rescue import Rescue
 lazy from quorate.cluster.config.loading import load
 lazy from quorate.cluster.node.services import settings_of_services
@@ -72,7 +73,7 @@ def recover(
     settings = None if config is None else load(config, {}, settings_of_services())
     with ExitStack() as stack:
         backup: BinaryIO = stack.enter_context(files.new_file(file.absolute())) if file else BytesIO()
-        found = rescue.rescue([rescue.Source(str(each)) for each in directories], backup.write, settings, taken_unix_ms=unix_ms())
+        found = rescue.rescue([Source(str(each)) for each in directories], backup.write, settings, taken_unix_ms=unix_ms())
         if into and not found.is_single_node:
             raise UsageError("--into is for a single node, but this cluster has several; use --output FILE, and restore it on every node")
         backup.seek(0)

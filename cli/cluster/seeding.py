@@ -12,7 +12,8 @@ from pathlib import Path
 from quorate.cli.cluster.restore import check_users, warn_of_restored
 from quorate.cli.exits import UsageError
 from quorate.clock import unix_ms
-from quorate.cluster.backup.rescue import Source, take_from_single
+from quorate.cluster.backup.copies import Source
+from quorate.cluster.backup.rescue import take_from_single
 from quorate.cluster.backup.restoring import restore
 from quorate.cluster.backup.verification import verify
 from quorate.cluster.config.loading import load

@@ -107,9 +107,6 @@ def advise(members: Mapping[str, NodeIdentity | None]) -> Advice:
             "all nodes, start them, and run `quorate upgrade finish`."
         )
         return Advice("stop_all", list(members), text)
-    if names := _rejected(members):
-        text = "Not finished. The cluster finished an earlier upgrade, so it rejects NAMES. Install this release on those nodes first."
-        return advice("install", names, text)
     if names := named(SILENT):
         start = f"{FINISHED} Start NAMES with this release" if named(DONE) else "Not finished. Start NAMES with this release"
         return advice("start", names, f"{start}, or use `quorate member remove`, before you restart any other node.")
@@ -127,13 +124,6 @@ def advise(members: Mapping[str, NodeIdentity | None]) -> Advice:
     return Advice(
         "finish", [], "Not finished. All members run this release. After `quorate upgrade finish`, they can no longer be downgraded."
     )
-
-
-def _rejected(members: Mapping[str, NodeIdentity | None]) -> list[str]:
-    """Returns the members whose protocol another member no longer accepts."""
-    known = {name: identity for name, identity in members.items() if identity is not None}
-    oldest = max((each.protocol if each.upgrade_finished else each.oldest_protocol for each in known.values()), default=0)
-    return [name for name, identity in known.items() if identity.protocol < oldest]
 
 
 @upgrade_app.command("finish")

@@ -136,7 +136,7 @@ def delete(
 ) -> None:
     """Delete a key, or all keys with a prefix.
 
-    The keys are deleted atomically. Until an upgrade from 0.3.0 is finished, deleting more than 10,000 keys takes several writes, and an
+    The keys are deleted atomically. While an upgrade is unfinished, deleting more than 10,000 keys can take several writes, and an
     interrupted command reports how many keys were deleted. Exits with code 1 if there was nothing to delete.
 
     Examples:

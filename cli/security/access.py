@@ -20,7 +20,7 @@ from quorate.cluster.security.access.changes import Change
 from quorate.cluster.security.access.grants import Grant, PermissionSet
 from quorate.cluster.wire.permissions import Permission, Verb
 from quorate.errors import Forbidden
-from quorate.inputs.files import SECRET_BYTES_MAX, InputTooLarge, read_lines
+from quorate.inputs.files import SECRET_BYTES_MAX, InputTooLarge, decode_text, read_bytes
 from quorate.inputs.values import split_list
 from quorate.units import format_duration
 lazy from quorate.cluster.client import Client
@@ -205,7 +205,7 @@ def _first_line() -> str:
     line = sys.stdin.buffer.readline(SECRET_BYTES_MAX + 1)
     # In UTF-16, the newline has a second byte, which readline leaves unread.
     line += sys.stdin.buffer.read(len(line) % 2) if line.startswith(codecs.BOM_UTF16_LE) else b""
-    return next(read_lines(BytesIO(line), line_length_max=SECRET_BYTES_MAX), "").rstrip("\n")
+    return decode_text(read_bytes(BytesIO(line), bytes_max=SECRET_BYTES_MAX)).partition("\n")[0]
 
 
 def _read_password(name: str) -> str:

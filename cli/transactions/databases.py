@@ -83,6 +83,7 @@ def doctor(
     - `quorate transactions doctor --database shop=env:SHOP --mode at`
     - `quorate transactions doctor --database bank=file:/run/secrets/bank --finish-orphans`
     """
+    import_module("quorate.transactions.application.sql")  # A missing extra is reported without waiting for a cluster.
     addresses = _addresses(invocation, databases)
     if finish_orphans and mode is not _Mode.XA:
         raise UsageError(f"--finish-orphans finishes prepared branches, which --mode {mode} does not have; omit one of these options")

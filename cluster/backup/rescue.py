@@ -12,7 +12,7 @@ from io import BytesIO
 
 from quorate.cluster.backup.combining import CombinedLog, combine
 from quorate.cluster.backup.contents import BackupContents
-from quorate.cluster.backup.copies import DirectoryCopy, Source as Source
+from quorate.cluster.backup.copies import DirectoryCopy, Source
 from quorate.cluster.backup.disk import ReplayingWriter, backup_order
 from quorate.cluster.backup.merging import UnrelatedBackups
 from quorate.cluster.config.settings import UNSAFE, NodeConfig

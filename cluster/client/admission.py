@@ -13,10 +13,7 @@ UNCOMPARED = "the other endpoints have not responded yet"
 
 
 def admits(network: Network, endpoint: Endpoint, status: NodeStatus, *, knows_leader: bool) -> bool:
-    """Returns True if requests may be sent to the node that has reported this status. Disconnects from any node that is unfit."""
-    if status.protocol < OLDEST_PROTOCOL_VERSION:
-        network.reject(endpoint, f"runs a release before {OLDEST_RELEASE}, which this client does not support; {WAY_FORWARD}")
-        return False
+    """Returns True if requests may be sent to the node that has reported this status. Disconnects from a node of another cluster."""
     affiliation, id = network.affiliation, status.cluster_id
     if not affiliation.is_settled and knows_leader and id and (doubt := _doubt_about(network, endpoint, id)):
         endpoint.is_responsive, endpoint.problem, endpoint.awaits_comparison = False, doubt, doubt is UNCOMPARED
@@ -41,6 +38,10 @@ def admits(network: Network, endpoint: Endpoint, status: NodeStatus, *, knows_le
                 network.reject(other, OTHER_CLUSTER.format(affiliation.id, id))
             else:
                 other.is_responsive, other.problem = False, "is not a member yet"
+    if status.protocol < OLDEST_PROTOCOL_VERSION:  # The connection stays open for `quorate upgrade status`.
+        endpoint.name, endpoint.is_responsive = status.node, False
+        endpoint.problem = f"runs a release before {OLDEST_RELEASE}, which this client does not support; {WAY_FORWARD}"
+        return False
     affiliation.record(status.cluster, id, knows_leader=knows_leader)
     return True
 

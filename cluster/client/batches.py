@@ -4,7 +4,7 @@ from typing import Final, Protocol
 
 from quorate.cluster.kv_api.codes import PUT
 from quorate.cluster.wire.batches import encode_batch
-from quorate.cluster.wire.rpc import REQUEST, pack
+from quorate.cluster.wire.dispatch import REQUEST, pack
 from quorate.protocols.shared.sessions import in_session
 
 PLAIN_PUT: Final = pack((PUT, b"", b""))[:2]

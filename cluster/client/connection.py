@@ -15,8 +15,7 @@ from quorate.cluster.client.attempts import ConnectionLost, DeadlinePassed, NotS
 from quorate.cluster.client.batches import PLAIN_PUT, OpenBatch, WritingSession
 from quorate.cluster.security.tls.names import is_encrypted
 from quorate.cluster.wire.batches import LONG_COUNT_MAX, LONG_PUT_BYTES_MAX, WRITE_COUNT_MAX, decode_results
-from quorate.cluster.wire.request_limits import UNENCODABLE, too_large, unencodable
-from quorate.cluster.wire.rpc import (
+from quorate.cluster.wire.dispatch import (
     CLIENT_FRAME_MAX,
     CLOSING_ID,
     DRAINED_ID,
@@ -24,11 +23,11 @@ from quorate.cluster.wire.rpc import (
     PEER_FRAME_MAX,
     REQUEST,
     RESPONSE,
-    Stream,
     id_of,
     pack,
 )
-from quorate.cluster.wire.stream import BUSY_ID
+from quorate.cluster.wire.request_limits import UNENCODABLE, too_large, unencodable
+from quorate.cluster.wire.stream import BUSY_ID, Stream
 from quorate.cluster.wire.tcp import set_keepalive
 from quorate.errors import Overloaded, QuorateError, from_wire
 

@@ -13,7 +13,7 @@ from quorate.clock import monotonic
 from quorate.cluster.client.status import NodeStatus, decode_status
 from quorate.cluster.security.tls.connecting import CLOSED_AFTER_HANDSHAKE
 from quorate.cluster.security.tls.credentials import Credentials, connector_to
-from quorate.cluster.wire.rpc import CLIENT_FRAME_MAX, CLOSING_ID, pack
+from quorate.cluster.wire.dispatch import CLIENT_FRAME_MAX, CLOSING_ID, pack
 from quorate.cluster.wire.tcp import NotResolved, connect_blocking
 from quorate.errors import Unavailable, from_wire
 from quorate.waits import waiting_for

@@ -14,8 +14,8 @@ from quorate.cluster.client.sessions import SessionKeeper
 from quorate.cluster.kv_api.codes import LOCKED
 from quorate.cluster.replicated_log import COMMAND_BYTES_MAX
 from quorate.cluster.wire.batches import BATCHED_BYTES_MAX
+from quorate.cluster.wire.dispatch import CLIENT_FRAME_MAX
 from quorate.cluster.wire.request_limits import too_large
-from quorate.cluster.wire.rpc import CLIENT_FRAME_MAX
 from quorate.errors import BadRequest, Overloaded, QuorateError, SessionExpired, Unavailable, Uncertain
 from quorate.protocols.shared.sessions import Status
 

@@ -164,7 +164,8 @@ class Converter:
         if location in self._problems:
             return f"{name}: {self._problems[location][1]}"
         is_misplaced = problem["type"] in ("extra_forbidden", "model_type") and not isinstance(problem["input"], Mapping)
-        if is_misplaced and len(location) > 1 and location[-1] in model.model_fields:
+        field = model.model_fields.get(str(location[-1])) if is_misplaced and len(location) > 1 else None
+        if field is not None and get_origin(field.annotation) is not dict:  # A table cannot slip into the section above it.
             return f"{name}: {location[-1]} is a top-level setting, so in a TOML file it must precede the first [section]"
         if problem["type"] == "extra_forbidden":
             return f"{name}: no such setting{_accepted(location, model)}"

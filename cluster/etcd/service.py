@@ -8,8 +8,9 @@ from pydantic import BaseModel, ConfigDict, Field, field_validator
 from quorate.cluster.http.samples import Sample
 from quorate.cluster.node.services import HostingNode, Service, ServicePort
 from quorate.cluster.replicated_log import DEFAULT_GROUP, OWN_GROUP
+from quorate.cluster.wire.methods import Method
 from quorate.cluster.wire.permissions import ANY_USER
-from quorate.cluster.wire.rpc import Method, ServerConnection
+from quorate.cluster.wire.rpc import ServerConnection
 from quorate.cluster.wire.tcp import split_address
 lazy from quorate.cluster.config.settings import checked_dialable
 lazy from quorate.cluster.etcd.api import EtcdApi

@@ -19,7 +19,8 @@ from quorate.cluster.node.services import HostingNode
 from quorate.cluster.peers.tunnel import Tunnel
 from quorate.cluster.replica.replica import call_locally
 from quorate.cluster.replicated_log import Consistency
-from quorate.cluster.wire.rpc import CLIENT_ELEMENTS_MAX, unexpected_failure
+from quorate.cluster.wire.dispatch import unexpected_failure
+from quorate.cluster.wire.paced import CLIENT_ELEMENTS_MAX
 from quorate.errors import BadRequest, Forbidden, Overloaded, QuorateError, Unavailable
 from quorate.protocols.shared.sessions import plain
 lazy from quorate.cluster.replica.reading import Responder

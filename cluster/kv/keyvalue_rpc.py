@@ -30,10 +30,11 @@ from quorate.cluster.kv.work import Work
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.commands import compact, encode
 from quorate.cluster.node.services import HostingNode, Service, StatusLine
-from quorate.cluster.replicated_log import Consistency
+from quorate.cluster.replicated_log import Consistency, client_is_too_old
 from quorate.cluster.scheduler import Scheduler
+from quorate.cluster.wire.methods import ExtendedTypes, Method
 from quorate.cluster.wire.permissions import ANY_USER, Permission, Verb
-from quorate.cluster.wire.rpc import ExtendedTypes, Method, ServerConnection
+from quorate.cluster.wire.rpc import ServerConnection
 from quorate.errors import BadRequest, Forbidden, LeaseNotFound, Overloaded, QuorateError
 from quorate.protocols.shared.sessions import plain
 lazy from quorate.cluster.replica.replica import Replica
@@ -94,13 +95,12 @@ class KeyValueService(Service):
             "keep_all_alive": Method(self._keep_all_alive, (str, list, bool, bool), (Permission(Verb.ADMINISTER),)),
             "lease_remaining": Method(self._lease_remaining, (str, int), self._needs_to_read_lease),
             "watch": Method(
-                self._for_watches(GroupWatches.watch),
+                self._watch,
                 ExtendedTypes((str, int, bytes), bool),
                 lambda group, _, request, *__: (Permission(Verb.READ, group, *parse_watch_request(request)[:2]),),
             ),
             "unwatch": Method(self._for_watches(GroupWatches.unwatch), (str, int), ANY_USER),
             "watch_share": Method(self._for_watches(GroupWatches.share), (str,), ANY_USER),
-            "watch_progress": Method(self._for_watches(GroupWatches.progress), (str, int), ANY_USER),
         }
 
     def needs_to_propose(self, replica: Replica, command: bytes) -> Iterable[Permission]:
@@ -198,6 +198,11 @@ class KeyValueService(Service):
         if group not in self._keep_alives:
             self._keep_alives[group] = KeepAlives(self.node.replica(group), self.node.clock)
         return self._keep_alives[group]
+
+    def _watch(self, connection: ServerConnection, id: int, group: str, watch_id: int, request: bytes, heartbeats: bool = False) -> None:
+        if not heartbeats:
+            raise client_is_too_old()
+        self._watches(group).watch(connection, id, watch_id, request)
 
     def _for_watches(self, method: Callable[..., None]) -> Callable[..., None]:
         return lambda connection, id, group, *params: method(self._watches(group), connection, id, *params)

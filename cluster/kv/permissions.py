@@ -20,8 +20,8 @@ from quorate.cluster.kv.store import pack
 from quorate.cluster.kv_api import codes, commands
 from quorate.cluster.kv_api.decoding import error_of
 from quorate.cluster.kv_api.limits import CHOSEN_LEASE_ID_MIN, LEASES_MAX
+from quorate.cluster.wire.methods import Caller
 from quorate.cluster.wire.permissions import LeaseKeyPermission, Permission, Verb, audited
-from quorate.cluster.wire.rpc import Caller
 from quorate.cluster.wire.stored_messages import StoredMessage
 from quorate.errors import LeaseNotFound, Overloaded
 

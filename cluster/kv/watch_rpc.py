@@ -15,7 +15,7 @@ from quorate.cluster.kv.watches import BYTES_PER_SCANNED_CHANGE, DELIVERY_COST, 
 from quorate.cluster.kv_api.decoding import error_of
 from quorate.cluster.kv_api.limits import INTEGER_MAX, Refusal, checked_bound, checked_number, decoded
 from quorate.cluster.kv_api.results import FutureRevision
-from quorate.cluster.replicated_log import Consistency, client_is_too_old
+from quorate.cluster.replicated_log import Consistency
 from quorate.cluster.wire.rpc import ServerConnection
 from quorate.errors import BadRequest, QuorateError, to_wire
 from quorate.protocols.core import HearsPrimary
@@ -63,10 +63,8 @@ class GroupWatches:
         self._may_roll_back = isinstance(replica.core, HearsPrimary)
         replica.on_applied.append(self._report_urgent_progress)
 
-    def watch(self, connection: ServerConnection, id: int, watch_id: int, request: bytes, is_supported: bool = False) -> None:
+    def watch(self, connection: ServerConnection, id: int, watch_id: int, request: bytes) -> None:
         """Starts a watch. The response contains the first revision that the watch will see, and the events follow as notifications."""
-        if not is_supported:
-            raise client_is_too_old()
         start, end, from_revision, previous, known_count = parse_watch_request(request)
         if not 0 <= watch_id <= INTEGER_MAX:
             raise BadRequest(f"watch ID must be from 0 to 2**63 - 1, got {watch_id}")
@@ -114,14 +112,6 @@ class GroupWatches:
         client.pending.pop(watch_id, None)
         if watch_id in client.watchers:
             client.cancel(client.watchers[watch_id])
-        connection.reply(id, None)
-
-    def progress(self, connection: ServerConnection, id: int, watch_id: int) -> None:
-        """Sends a batch to a watch once it has caught up, even if there are no events."""
-        client = self._client(connection)
-        if watch_id not in client.watchers:
-            raise BadRequest(f"watch {watch_id} does not exist on this connection")
-        client.request_progress(client.watchers[watch_id])
         connection.reply(id, None)
 
     def _report_urgent_progress(self) -> None:

@@ -168,10 +168,6 @@ class Sink:
             self.hub.busy.add(self)
             self.hub.schedule(self._step, self.owner)
 
-    def request_progress(self, watcher: Watcher) -> None:
-        watcher.reported = -1
-        self.refresh(watcher)
-
     def refresh(self, watcher: Watcher) -> None:
         """Serves a watcher although it has no new events, so that it reports its progress."""
         if self.hub.is_current(watcher):

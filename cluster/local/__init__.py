@@ -6,12 +6,9 @@ existing cluster. All calls block, so an asynchronous test should run the slow o
 The names in this package are imported lazily, because most commands only read `cluster.json`.
 """
 
-lazy from quorate.cluster.local.cluster import LocalCluster as LocalCluster, call as call, identity as identity, status as status
-lazy from quorate.cluster.local.directory import (
-    LocalError as LocalError,
-    NodeRecord as NodeRecord,
-    NoLocalCluster as NoLocalCluster,
-    NotReady as NotReady,
-)
+lazy from quorate.cluster.client.probe import call as call, identity as identity, status as status
+lazy from quorate.cluster.local.cluster import LocalCluster as LocalCluster
+lazy from quorate.cluster.local.directory import NodeRecord as NodeRecord, NoLocalCluster as NoLocalCluster
+lazy from quorate.cluster.targets.records import LocalError as LocalError, NotReady as NotReady
 
-globals()["__all__"] = [name for name in dir() if not name.startswith("_")]  # Type checkers read the imports instead.
+globals()["__all__"] = [name for name in dir() if name[0].isalpha()]  # Type checkers read the imports instead.

@@ -6,19 +6,17 @@ found again through cluster.json. The files are handled in `directory`, and the 
 
 import secrets
 import shutil
-import signal
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
+from signal import Signals
 from types import TracebackType
 
-from quorate.cluster.client.probe import call as call, identity as identity, status as status
 from quorate.cluster.local.directory import (
     ADMINISTRATOR,
     NODES_MAX,
     ClusterRecord,
     Directory,
-    LocalError,
     Settings,
     add_joining_node,
     give_etcd_port,
@@ -33,7 +31,7 @@ from quorate.cluster.local.proxy import CLIENT, LocalProxy, new_proxy, ports_nee
 from quorate.cluster.security.tls.contexts import TlsFiles
 from quorate.cluster.security.tls.credentials import Credentials
 from quorate.cluster.targets.logs import follow, tail
-from quorate.cluster.targets.records import Capability, Process
+from quorate.cluster.targets.records import Capability, LocalError, Process
 from quorate.cluster.targets.target import STOP_S, Target
 from quorate.forks import call_in_forked_child
 from quorate.inputs.files import expand_path
@@ -392,7 +390,7 @@ class LocalCluster(Target):
         """
         self._processes.kill(self._chosen(names))
 
-    def signal(self, name: str, number: signal.Signals) -> None:
+    def signal(self, name: str, number: Signals) -> None:
         """Sends a signal to a node.
 
         Args:
@@ -470,4 +468,4 @@ def _make_certificates(directory: Path, nodes: Iterable[str], users: list[str]) 
 
 
 def _exit_reason(code: int) -> str:
-    return f"signal {signal.Signals(-code).name}" if code < 0 else f"exit code {code}"
+    return f"signal {Signals(-code).name}" if code < 0 else f"exit code {code}"

@@ -24,7 +24,7 @@ from quorate.cluster.local.process import Identity, is_paused, is_running, proce
 from quorate.cluster.security.file_modes import DIRECTORY_MODE, FILE_MODE, make_private
 from quorate.cluster.security.tls.contexts import TlsFiles
 from quorate.cluster.security.tls.credentials import Credentials
-from quorate.cluster.targets.records import LocalError as LocalError, NotReady as NotReady, Process
+from quorate.cluster.targets.records import LocalError, Process
 from quorate.inputs.files import exists
 from quorate.inputs.values import merged
 from quorate.platforms import lock_file
@@ -424,7 +424,8 @@ def node_settings(record: ClusterRecord, name: str, data: Path) -> Settings:
         "members": initial_members,
     }
     if record.proxy is not None:
-        base = {**base, "routes": {other: record.proxy.ports[f"{name}>{other}"] for other in record.nodes if other != name}}
+        routes = {other: record.proxy.ports[f"{name}>{other}"] for other in record.nodes if other != name}
+        base = {**base, "routes": routes, "faults": {"proxy": record.proxy.control}}
     if record.certificates is not None:
         files = TlsFiles.in_directory(record.certificates, name)
         base = {**base, "tls": {"certificate": str(files.certificate), "key": str(files.key)}}

@@ -11,9 +11,10 @@ from pathlib import Path
 import tomli_w
 
 from quorate.clock import monotonic, sleep_blocking, utc_now
-from quorate.cluster.local.directory import ClusterRecord, Directory, LocalError, node_settings, process_state
+from quorate.cluster.local.directory import ClusterRecord, Directory, node_settings, process_state
 from quorate.cluster.local.process import Identity, identity_of, leave_to_parent, node_command, reap, send, spawn, wait_for_exit
 from quorate.cluster.targets.exits import ExitMonitor
+from quorate.cluster.targets.records import LocalError
 from quorate.inputs.files import exists
 
 KILL_S = 5.0
@@ -71,14 +72,12 @@ class NodeProcesses:
         config = self._directory.config_path(name)
         head = "# Generated from cluster.json on every start. Do not edit.\n"
         settings = node_settings(record, name, self._directory.data_path(name))
-        # These are not settings, because the node might run an earlier release, which would reject them.
+        # These are not settings, because they describe this start and not the node.
         environment = {**environment, "_QUORATE_SUPERVISED": "1"}
         if not record.nodes[name].pid:
             environment = {**environment, "_QUORATE_FIRST_START": "1"}
         elif self._has_only_later_disks(record):
             settings = {**settings, "join": True}
-        if record.proxy is not None:  # An earlier release would also reject the setting faults.proxy.
-            environment = {**environment, "_QUORATE_FAULT_PROXY": record.proxy.control}
         config.write_text(head + tomli_w.dumps(settings), "utf-8", "backslashreplace")
         reap(self._children.pop(name, None))
         return spawn(

@@ -75,8 +75,6 @@ class Environment:
     """True if the node is known never to have run, so it cannot have lost a disk. `LocalCluster` sets the variable."""
     is_supervised: bool = field(default_factory=lambda: "_QUORATE_SUPERVISED" in os.environ)
     """True if the node's launcher sets `join` whenever the cluster exists on other disks. `LocalCluster` sets the variable."""
-    fault_proxy: str | None = field(default_factory=lambda: os.environ.get("_QUORATE_FAULT_PROXY"))
-    """The default of the setting `faults.proxy`. `LocalCluster` sets the variable."""
     records_activity: bool = True
     """True if the node measures its requests and keeps a history for the dashboard.
 

@@ -34,7 +34,7 @@ from quorate.cluster.storage.files import Files
 from quorate.cluster.storage.journal import JournalOptions
 from quorate.cluster.storage.storage_ids import descent_of
 from quorate.cluster.wire.draining import wait_while
-from quorate.cluster.wire.rpc import Method
+from quorate.cluster.wire.methods import Method
 from quorate.protocols.core import Configuration, Recovered
 lazy from quorate.testkit.node_faults.fault_rpc import fault_injection
 

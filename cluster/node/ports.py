@@ -23,9 +23,12 @@ from quorate.cluster.node.services import HostingNode, Service, ServicePort, lis
 from quorate.cluster.peers.peers import PeerNetwork
 from quorate.cluster.security.tls.listening import Port
 from quorate.cluster.security.tls.node import Listening, handshake_count, listen, stop_accepting
+from quorate.cluster.wire.dispatch import closing_frame
 from quorate.cluster.wire.draining import GRACE_S, HANDSHAKES_S, STOPPING, wait_while
 from quorate.cluster.wire.meters import RequestMeters
-from quorate.cluster.wire.rpc import UNEXPECTED_TLS, Method, ServerConnection, StreamFlusher, closing_frame
+from quorate.cluster.wire.methods import Method
+from quorate.cluster.wire.rpc import ServerConnection
+from quorate.cluster.wire.stream import UNEXPECTED_TLS, StreamFlusher
 from quorate.cluster.wire.tcp import Address, descriptor, hosts_to_listen_on, join_address, split_address
 from quorate.errors import BadRequest, Forbidden, Unavailable
 

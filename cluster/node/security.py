@@ -17,8 +17,9 @@ from quorate.cluster.security.tls.contexts import TlsFiles
 from quorate.cluster.security.tls.credentials import Credentials
 from quorate.cluster.security.tls.node import FailedHandshakes, NodeTls
 from quorate.cluster.storage.directory import DataDirectory
+from quorate.cluster.wire.methods import Method
 from quorate.cluster.wire.permissions import ANY_USER, ANYBODY, OPERATOR
-from quorate.cluster.wire.rpc import Method, ServerConnection
+from quorate.cluster.wire.rpc import ServerConnection
 from quorate.cluster.wire.tcp import split_address
 from quorate.errors import BadRequest, QuorateError
 from quorate.protocols.core import Member

@@ -20,8 +20,9 @@ from quorate.clock import Clock, unix_ms
 from quorate.cluster.http.samples import Sample
 from quorate.cluster.replicated_log import OWN_GROUP
 from quorate.cluster.security.tls.credentials import Credentials
+from quorate.cluster.wire.methods import Caller, Method
 from quorate.cluster.wire.permissions import OPERATOR, Permission, Verb
-from quorate.cluster.wire.rpc import Caller, Method, ServerConnection
+from quorate.cluster.wire.rpc import ServerConnection
 from quorate.errors import BadRequest
 from quorate.protocols.core import StateMachine
 lazy from quorate.cluster.config.settings import NodeConfig

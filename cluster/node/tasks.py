@@ -3,7 +3,8 @@
 import asyncio
 from collections.abc import Coroutine
 
-from quorate.cluster.wire.rpc import ServerConnection, unexpected_failure
+from quorate.cluster.wire.dispatch import unexpected_failure
+from quorate.cluster.wire.rpc import ServerConnection
 from quorate.errors import QuorateError, Unavailable
 from quorate.logs import logger
 

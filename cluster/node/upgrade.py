@@ -22,8 +22,8 @@ from quorate.cluster.replica.group_machine import GroupMachine
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replicated_log import COMMANDS_VERSION, DEFAULT_GROUP
 from quorate.cluster.storage.directory import DataDirectory, cluster_id_of
+from quorate.cluster.wire.methods import Method
 from quorate.cluster.wire.permissions import audited
-from quorate.cluster.wire.rpc import Method
 from quorate.errors import ChangeRefused, Uncertain
 from quorate.logs import logger
 

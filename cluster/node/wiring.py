@@ -49,8 +49,9 @@ from quorate.cluster.storage.background import DiskQueue
 from quorate.cluster.storage.directory import DataDirectory
 from quorate.cluster.storage.journal import WriteAheadLog
 from quorate.cluster.wire.budgets import MEMORY_BYTES_MAX, Budgets
-from quorate.cluster.wire.methods import mistake_in
-from quorate.cluster.wire.rpc import Method, ServerConnection, StreamFlusher
+from quorate.cluster.wire.methods import Method, mistake_in
+from quorate.cluster.wire.rpc import ServerConnection
+from quorate.cluster.wire.stream import StreamFlusher
 from quorate.errors import BadRequest, Unavailable
 from quorate.protocols.core import Configuration
 
@@ -84,7 +85,7 @@ class WiredNode(ServingNode):
             own = {group: GroupConfig(machine=service) for group, service in self.service_groups.items()}
             config = config.model_copy(update={"groups": {**config.groups, **own}})
         self.environment = environment
-        self.fault_proxy = config.faults.proxy or environment.fault_proxy
+        self.fault_proxy = config.faults.proxy
         memory = environment.memory_limits()
         limit = own_limit(config, memory)
         self.budgets = Budgets(Scheduler(environment.work_s), own_memory_bytes(config, memory) or MEMORY_BYTES_MAX)

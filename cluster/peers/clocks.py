@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 from quorate.cluster.alarms import AlarmKind, Alarms
 from quorate.cluster.peers.peers import PeerNetwork
-from quorate.cluster.wire.rpc import NOTIFICATION, pack
+from quorate.cluster.wire.dispatch import NOTIFICATION, pack
 from quorate.errors import ProtocolError
 from quorate.protocols.core import NodeId
 

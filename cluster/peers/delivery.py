@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable
 from typing import Protocol
 
 from quorate.cluster.housekeeping import until_next_period
-from quorate.cluster.wire.rpc import NOTIFICATION, pack
+from quorate.cluster.wire.dispatch import NOTIFICATION, pack
 
 POSITION_BYTES = 8 << 10
 """The amount of data after which the sender asks for a report."""

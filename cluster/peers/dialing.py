@@ -14,7 +14,8 @@ from typing import Final
 
 from quorate.cluster.peers.handshake import PeerIdentity
 from quorate.cluster.peers.hello import Welcome, from_row, to_row
-from quorate.cluster.wire.rpc import NOTIFICATION, PEER_FRAME_MAX, REQUEST, Stream, StreamFlusher, pack
+from quorate.cluster.wire.dispatch import NOTIFICATION, PEER_FRAME_MAX, REQUEST, pack
+from quorate.cluster.wire.stream import Stream, StreamFlusher
 from quorate.cluster.wire.tcp import NEXT_ADDRESS_S, Connect, Resolve, connect, resolve, set_keepalive, split_address
 from quorate.errors import ProtocolError, from_wire
 from quorate.protocols.core import NodeId

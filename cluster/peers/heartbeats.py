@@ -18,7 +18,8 @@ from collections.abc import Callable, Iterator
 from msgpack import Packer, unpackb
 
 from quorate.cluster.wire.codec import encode, schema_of
-from quorate.cluster.wire.rpc import NOTIFICATION, StreamFlusher, pack
+from quorate.cluster.wire.dispatch import NOTIFICATION, pack
+from quorate.cluster.wire.stream import StreamFlusher
 from quorate.protocols.core import TAGS, Message
 
 ROWS_MAX = 4096

@@ -16,7 +16,8 @@ from quorate.cluster.peers.rivals import Pings, are_rivals
 from quorate.cluster.storage.high_water import Mark, decode_marks
 from quorate.cluster.storage.storage_ids import is_former
 from quorate.cluster.wire.codec import decode
-from quorate.cluster.wire.rpc import NOTIFICATION, PEER_FRAME_MAX, RESPONSE, Stream, pack
+from quorate.cluster.wire.dispatch import NOTIFICATION, PEER_FRAME_MAX, RESPONSE, pack
+from quorate.cluster.wire.stream import Stream
 from quorate.cluster.wire.tcp import descriptor, set_keepalive
 from quorate.errors import BadRequest, ProtocolError, to_wire
 from quorate.logs import logger

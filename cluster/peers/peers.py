@@ -37,7 +37,8 @@ from quorate.cluster.security.tls.listening import Port
 from quorate.cluster.security.tls.node import Listening, listen
 from quorate.cluster.storage.errors import StorageError
 from quorate.cluster.storage.storage_ids import descent_of
-from quorate.cluster.wire.rpc import NOTIFICATION, RESPONSE, StreamFlusher, pack
+from quorate.cluster.wire.dispatch import NOTIFICATION, RESPONSE, pack
+from quorate.cluster.wire.stream import StreamFlusher
 from quorate.cluster.wire.tcp import Resolve, hosts_to_listen_on, join_address, resolve, split_address
 from quorate.errors import BadRequest, QuorateError, to_wire
 from quorate.logs import logger

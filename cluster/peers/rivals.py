@@ -9,7 +9,8 @@ import asyncio
 from quorate.cluster.peers.dialing import HELLO_S_MAX
 from quorate.cluster.peers.hello import Hello
 from quorate.cluster.storage.storage_ids import descent_of
-from quorate.cluster.wire.rpc import NOTIFICATION, Stream, pack
+from quorate.cluster.wire.dispatch import NOTIFICATION, pack
+from quorate.cluster.wire.stream import Stream
 
 PONG_TIMEOUT_S = HELLO_S_MAX / 2
 """How long a connected process has to show that it is alive before another process with its identity takes its place."""

@@ -3,7 +3,8 @@
 import asyncio
 from collections.abc import Callable
 
-from quorate.cluster.wire.rpc import CLOSING_ID, DRAINED_ID, PEER_FRAME_MAX, REQUEST, Stream, pack
+from quorate.cluster.wire.dispatch import CLOSING_ID, DRAINED_ID, PEER_FRAME_MAX, REQUEST, pack
+from quorate.cluster.wire.stream import Stream
 from quorate.errors import ProtocolError, Unavailable, from_wire
 
 

@@ -9,4 +9,4 @@ lazy from quorate.cluster.targets.records import Capability as Capability, Proce
 lazy from quorate.cluster.targets.remote import RemoteCluster as RemoteCluster
 lazy from quorate.cluster.targets.target import Target as Target
 
-globals()["__all__"] = [name for name in dir() if not name.startswith("_")]  # Type checkers read the imports instead.
+globals()["__all__"] = [name for name in dir() if name[0].isalpha()]  # Type checkers read the imports instead.

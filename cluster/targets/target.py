@@ -3,11 +3,11 @@
 A caller asks for a capability before it changes anything, so an operation that a target cannot perform is refused as a whole.
 """
 
-import signal
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from signal import Signals
 from typing import ClassVar
 
 from quorate.clock import monotonic, sleep_blocking
@@ -207,13 +207,13 @@ class Target(ABC):
         """Kills nodes with SIGKILL and waits for them to exit."""
         raise self.refusal(Capability.PROCESSES, "killing a node")
 
-    def signal(self, name: str, number: signal.Signals) -> None:
+    def signal(self, name: str, number: Signals) -> None:
         """Sends a signal to a node. Raises `LocalError` if the node is not running."""
         raise self.refusal(Capability.PROCESSES, "sending a signal")
 
     def pause(self, name: str) -> None:
         """Pauses a node, whose connections stay open. Raises `LocalError` if the node is not running."""
-        self.signal(name, signal.Signals["SIGSTOP"])
+        self.signal(name, Signals["SIGSTOP"])
 
     def resume(self, name: str) -> None:
         """Resumes a paused node with SIGCONT.
@@ -224,7 +224,7 @@ class Target(ABC):
         Raises:
             LocalError: The node is not running.
         """
-        self.signal(name, signal.Signals["SIGCONT"])
+        self.signal(name, Signals["SIGCONT"])
 
     def restart(self, *names: str) -> None:
         """Stops nodes gracefully and starts them again. It does not wait for them to become ready.

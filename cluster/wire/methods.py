@@ -4,17 +4,7 @@ from collections.abc import Callable, Iterable, Sequence
 from inspect import iscoroutinefunction
 from typing import NamedTuple, Protocol
 
-from quorate.cluster.wire.paced import CLIENT_ELEMENTS_MAX as CLIENT_ELEMENTS_MAX
 from quorate.cluster.wire.permissions import RequiredPermissions
-from quorate.cluster.wire.stream import (
-    DECODER_BYTES as DECODER_BYTES,
-    FEED_BYTES_MAX as FEED_BYTES_MAX,
-    TLS_RECORD as TLS_RECORD,
-    UNEXPECTED_TLS as UNEXPECTED_TLS,
-    WRITE_HIGH_WATER as WRITE_HIGH_WATER,
-    Stream as Stream,
-    StreamFlusher as StreamFlusher,
-)
 
 
 class Method(NamedTuple):

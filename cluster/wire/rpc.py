@@ -6,32 +6,12 @@ stream.py frames the bytes, paced.py bounds the time and the memory that a clien
 from collections.abc import Callable
 
 from quorate.cluster.wire.dispatch import (
-    CLIENT_FRAME_MAX as CLIENT_FRAME_MAX,
-    CLOSING_ID as CLOSING_ID,
-    DRAINED_ID as DRAINED_ID,
-    HEAD_BYTES as HEAD_BYTES,
-    IN_FLIGHT_MAX as IN_FLIGHT_MAX,
-    NOTIFICATION as NOTIFICATION,
-    PEER_FRAME_MAX as PEER_FRAME_MAX,
-    REQUEST as REQUEST,
-    RESPONSE as RESPONSE,
+    NOTIFICATION,
     RequestStream,
-    closing_frame as closing_frame,
-    id_of as id_of,
-    pack as pack,
-    unexpected_failure as unexpected_failure,
+    closing_frame,
+    pack,
 )
-from quorate.cluster.wire.methods import Caller as Caller, ExtendedTypes as ExtendedTypes, Method as Method
-from quorate.cluster.wire.paced import CLIENT_ELEMENTS_MAX as CLIENT_ELEMENTS_MAX
-from quorate.cluster.wire.stream import (
-    DECODER_BYTES as DECODER_BYTES,
-    FEED_BYTES_MAX as FEED_BYTES_MAX,
-    TLS_RECORD as TLS_RECORD,
-    UNEXPECTED_TLS as UNEXPECTED_TLS,
-    WRITE_HIGH_WATER as WRITE_HIGH_WATER,
-    Stream as Stream,
-    StreamFlusher as StreamFlusher,
-)
+from quorate.cluster.wire.methods import Caller
 from quorate.errors import QuorateError, Unavailable
 
 

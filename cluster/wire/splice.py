@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 from quorate.cluster.wire.budgets import Budgets
 from quorate.cluster.wire.paced import PacedStream
-from quorate.cluster.wire.rpc import Stream, StreamFlusher
+from quorate.cluster.wire.stream import Stream, StreamFlusher
 from quorate.cluster.wire.tcp import limit_unsent, set_keepalive
 
 

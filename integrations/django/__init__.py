@@ -23,4 +23,4 @@ lazy from quorate.django.worker import run_worker as run_worker
 lazy from quorate.sync.transactions import detached as detached
 lazy from quorate.transactions import WriteOutsideAction as WriteOutsideAction, allow_writes as allow_writes
 
-globals()["__all__"] = [name for name in dir() if not name.startswith("_")]  # Type checkers read the imports instead.
+globals()["__all__"] = [name for name in dir() if name[0].isalpha()]  # Type checkers read the imports instead.

@@ -162,4 +162,4 @@ lazy from quorate.sync.once import OncePerPeriod as OncePerPeriod
 lazy from quorate.sync.queues import Job as Job, Queue as Queue
 lazy from quorate.sync.sql.backend import SqlBackend as SqlBackend
 
-globals()["__all__"] = [name for name in dir() if not name.startswith("_")]  # Type checkers read the imports instead.
+globals()["__all__"] = [name for name in dir() if name[0].isalpha()]  # Type checkers read the imports instead.

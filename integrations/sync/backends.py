@@ -135,7 +135,7 @@ class RedisBackend(_ServerBackend):
             `redis.Redis`. For Sentinel or Redis Cluster, pass a client from `redis.asyncio`, which needs no event loop until it connects.
     """
 
-    def __init__(self, redis: redis.Redis | redis.asyncio.Redis | redis.asyncio.RedisCluster) -> None:
+    def __init__(self, redis: "redis.Redis | redis.asyncio.Redis | redis.asyncio.RedisCluster") -> None:
         super().__init__(lambda: backend.RedisBackend(_asyncio_client(redis)))
 
 

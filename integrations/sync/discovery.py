@@ -6,8 +6,8 @@ from contextlib import ExitStack
 from functools import partial
 from random import Random
 
-lazy import httpx
-lazy import requests.adapters
+lazy from httpx import BaseTransport
+lazy from requests.adapters import HTTPAdapter
 
 from quorate.clock import Timing
 from quorate.primitives.backends import interface
@@ -142,7 +142,7 @@ class ServiceClient(Wrapper[service.ServiceClient]):
 
         return run(partial(self._inner.call_held, attempt, idempotent=idempotent, key=key))
 
-    def httpx(self, transport: httpx.BaseTransport | Callable[[], httpx.BaseTransport] | None = None) -> httpx.BaseTransport:
+    def httpx(self, transport: "BaseTransport | Callable[[], BaseTransport] | None" = None) -> "BaseTransport":
         """Returns a transport for `httpx.Client(transport=...)`.
 
         The transport routes each request whose URL host is the service name to one of the service's instances. Threads can share it, and a
@@ -157,7 +157,7 @@ class ServiceClient(Wrapper[service.ServiceClient]):
         """
         return ServiceTransport(Router(self), transport)
 
-    def requests(self, *, pool_maxsize: int = 10) -> requests.adapters.HTTPAdapter:
+    def requests(self, *, pool_maxsize: int = 10) -> "HTTPAdapter":
         """Returns an adapter for `requests.Session.mount`. It requires requests 2.32.3 or later.
 
         The adapter routes each request whose URL host is the service name to one of the service's instances, without using a proxy. A

@@ -7,4 +7,4 @@ lazy from quorate.testing.cluster import InProcessCluster as InProcessCluster
 lazy from quorate.testing.mixin import ClusterMixin as ClusterMixin
 lazy from quorate.testing.transactions import SimulatedCrash as SimulatedCrash
 
-globals()["__all__"] = [name for name in dir() if not name.startswith("_")]  # Type checkers read the imports instead.
+globals()["__all__"] = [name for name in dir() if name[0].isalpha()]  # Type checkers read the imports instead.

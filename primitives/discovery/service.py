@@ -11,8 +11,8 @@ from contextlib import AbstractAsyncContextManager, ExitStack, nullcontext
 from functools import partial
 from random import Random
 
-lazy import aiohttp
-lazy import httpx
+lazy from aiohttp import TCPConnector
+lazy from httpx import AsyncBaseTransport
 
 from quorate.clock import LoopTiming, Timing, to_ms
 from quorate.cluster.client import Client
@@ -187,7 +187,7 @@ class ServiceClient:
 
         return await self._guards[idempotent](attempt)()
 
-    def httpx(self, transport: httpx.AsyncBaseTransport | None = None) -> httpx.AsyncBaseTransport:
+    def httpx(self, transport: "AsyncBaseTransport | None" = None) -> "AsyncBaseTransport":
         """Returns a transport for `httpx.AsyncClient(transport=...)`.
 
         The transport routes each request whose URL host is the service name to one of the service's instances.
@@ -197,7 +197,7 @@ class ServiceClient:
         """
         return ServiceTransport(self.name, self.call_held, transport)
 
-    def aiohttp(self) -> aiohttp.TCPConnector:
+    def aiohttp(self) -> TCPConnector:
         """Returns a connector for `aiohttp.ClientSession(connector=...)`.
 
         The connector routes each request whose URL host is the service name to one of the service's instances.

@@ -10,8 +10,9 @@ from typing import NamedTuple
 from quorate.clock import LoopTiming
 from quorate.cluster.node.services import HostingNode
 from quorate.cluster.replicated_log import Consistency
+from quorate.cluster.wire.methods import Method
 from quorate.cluster.wire.permissions import Permission, Verb
-from quorate.cluster.wire.rpc import Method, ServerConnection
+from quorate.cluster.wire.rpc import ServerConnection
 from quorate.errors import ProtocolError
 from quorate.logs import logger
 from quorate.primitives.backends.interface import prefix_of

@@ -43,28 +43,17 @@ confirm the suspicion. A node that misses expected responses assumes that it mig
 (suspicion.py).
 """
 
-from quorate.protocols.gossip.membership import Event, GossipOptions, NameTaken, PeerChanged, PeerDied, PeerJoined, PeerLeft
-from quorate.protocols.gossip.messages import Claim, Packet, Peer, Status
-from quorate.protocols.gossip.node import TICK_MS, Effects, GossipNode, Send
-from quorate.protocols.gossip.store import Cell, GossipStore, Kind
+lazy from quorate.protocols.gossip.membership import (
+    Event as Event,
+    GossipOptions as GossipOptions,
+    NameTaken as NameTaken,
+    PeerChanged as PeerChanged,
+    PeerDied as PeerDied,
+    PeerJoined as PeerJoined,
+    PeerLeft as PeerLeft,
+)
+lazy from quorate.protocols.gossip.messages import Claim as Claim, Packet as Packet, Peer as Peer, Status as Status
+lazy from quorate.protocols.gossip.node import TICK_MS as TICK_MS, Effects as Effects, GossipNode as GossipNode, Send as Send
+lazy from quorate.protocols.gossip.store import Cell as Cell, GossipStore as GossipStore, Kind as Kind
 
-__all__ = [
-    "TICK_MS",
-    "Cell",
-    "Claim",
-    "Effects",
-    "Event",
-    "GossipNode",
-    "GossipOptions",
-    "GossipStore",
-    "Kind",
-    "NameTaken",
-    "Packet",
-    "Peer",
-    "PeerChanged",
-    "PeerDied",
-    "PeerJoined",
-    "PeerLeft",
-    "Send",
-    "Status",
-]
+globals()["__all__"] = [name for name in dir() if name[0].isalpha()]  # Type checkers read the imports instead.

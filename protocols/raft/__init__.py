@@ -57,9 +57,9 @@ protocols/shared/voting.
 
 from quorate.protocols.core.interface import core_factory
 from quorate.protocols.raft.engine import Raft
-from quorate.protocols.raft.messages import HardState
 from quorate.protocols.raft.options import RaftOptions
 from quorate.protocols.raft.rules import Rules
+from quorate.protocols.shared.voting.ballots import HardState
 
 __all__ = ["HardState", "Raft", "RaftOptions", "Rules", "raft"]
 

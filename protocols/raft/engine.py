@@ -11,12 +11,13 @@ from random import Random
 from quorate.protocols.core import Configuration, Entry, InvalidMessage, Message, NodeId, Snapshot
 from quorate.protocols.raft.following import RaftFollowerHandler
 from quorate.protocols.raft.leading import RaftLeaderHandler
-from quorate.protocols.raft.messages import Append, Appended, Commit, HardState, Heartbeat, HeartbeatReply, Rejected, TimeoutNow
+from quorate.protocols.raft.messages import Append, Appended, Commit, Heartbeat, HeartbeatReply, Rejected, TimeoutNow
 from quorate.protocols.raft.options import RaftOptions
 from quorate.protocols.raft.roles import Follower, RaftState
 from quorate.protocols.raft.rules import Rules
 from quorate.protocols.shared.progress import REPLICATE, CatchUp, Peer
 from quorate.protocols.shared.snapshots import Snapshots
+from quorate.protocols.shared.voting.ballots import HardState
 from quorate.protocols.shared.voting.commit_tracker import CommitTracker
 from quorate.protocols.shared.voting.core import TermCore
 from quorate.protocols.shared.voting.handover import Handover

@@ -5,13 +5,6 @@ See Ongaro & Ousterhout 2014, figure 2, and Ongaro's thesis, section 3.10 (Timeo
 """
 
 from quorate.protocols.core import Message, UrgentMessage, message
-from quorate.protocols.shared.voting.ballots import (
-    HardState as HardState,
-    PreVote as PreVote,
-    PreVoteReply as PreVoteReply,
-    Vote as Vote,
-    VoteReply as VoteReply,
-)
 
 
 @message(6)

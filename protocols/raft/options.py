@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 from quorate.protocols.shared.options import require, require_positive
-from quorate.protocols.shared.voting.options import NEVER_ELECTED as NEVER_ELECTED, NO_PRIORITY as NO_PRIORITY, TermOptions
+from quorate.protocols.shared.voting.options import TermOptions
 
 
 @dataclass(frozen=True, slots=True)

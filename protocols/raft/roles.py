@@ -6,7 +6,7 @@ from quorate.protocols.raft.options import RaftOptions
 from quorate.protocols.raft.rules import Rules
 from quorate.protocols.shared.progress import Peer
 from quorate.protocols.shared.voting import state
-from quorate.protocols.shared.voting.state import Candidate as Candidate, Leader, PreCandidate as PreCandidate, TermState
+from quorate.protocols.shared.voting.state import Leader, TermState
 
 
 @dataclass(slots=True)

@@ -1,13 +1,12 @@
 """Expands user-supplied paths and reads text files in the encodings that editors produce. Every read has a size limit."""
 
-import codecs
 import io
 import os
 import re
 from collections.abc import Iterator
 from json import detect_encoding
 from pathlib import Path
-from typing import IO
+from typing import IO, cast
 
 from quorate.units import format_size
 
@@ -82,29 +81,21 @@ def decode_text(data: bytes) -> str:
 
 def read_lines(stream: IO[bytes], *, line_length_max: int, errors: str = "strict") -> Iterator[str]:
     """Yields the lines of a stream of any length, decoded as `decode_text` would decode them. `errors` is passed to the decoder."""
-    chunk = stream.read(CHUNK_BYTES)
-    encoding = detect_encoding(chunk)
-    decoder = codecs.getincrementaldecoder(encoding)(errors)
-    newlines = io.IncrementalNewlineDecoder(None, translate=True)
-    number, length = 1, 0
-    parts: list[str] = []
-    while True:
-        try:
-            text = decoder.decode(chunk, final=not chunk)
-        except UnicodeDecodeError as error:
-            raise _undecodable(error, encoding, number) from None
-        for part in io.StringIO(newlines.decode(text, final=not chunk), newline="\n"):
-            parts.append(part)
-            if (length := length + len(part)) > line_length_max:
+    buffered = io.BufferedReader(cast(io.RawIOBase, stream), CHUNK_BYTES)
+    text = io.TextIOWrapper(buffered, detect_encoding(buffered.peek(4)), errors)
+    number = 1
+    try:
+        while line := text.readline(line_length_max + 1):
+            if len(line) > line_length_max:
                 raise InputTooLarge(f"line {number} is longer than the limit of {format_size(line_length_max, 'precise')}")
-            if part.endswith("\n"):
-                yield "".join(parts).lstrip(_BOM)  # Concatenated files also have byte order marks on later lines.
-                number, length, parts = number + 1, 0, []
-        if not chunk:
-            break
-        chunk = stream.read(CHUNK_BYTES)
-    if rest := "".join(parts).lstrip(_BOM):
-        yield rest
+            if line := line.lstrip(_BOM):  # Concatenated files also have byte order marks on later lines.
+                yield line
+            number += 1
+    except UnicodeDecodeError as error:
+        raise _undecodable(error, text.encoding, number) from None
+    finally:
+        if not stream.closed:
+            text.detach().detach()  # The stream stays open for its owner.
 
 
 def _undecodable(error: UnicodeDecodeError, encoding: str, first_line_number: int) -> ValueError:

@@ -19,4 +19,4 @@ lazy from quorate.testkit.chaos.faults.injector import FaultInjector as FaultInj
 lazy from quorate.testkit.chaos.faults.vocabulary import parse as parse
 lazy from quorate.testkit.chaos.workloads.workload import Workload as Workload
 
-globals()["__all__"] = [name for name in dir() if not name.startswith("_")]  # Type checkers read the imports instead.
+globals()["__all__"] = [name for name in dir() if name[0].isalpha()]  # Type checkers read the imports instead.

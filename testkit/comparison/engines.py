@@ -9,7 +9,7 @@ from quorate.cluster.config.settings import TICK_MS, LogConfig, NodeConfig, Timi
 from quorate.cluster.node.engines import options_of
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.cluster.wire.codec import encode
-from quorate.cluster.wire.rpc import NOTIFICATION, pack
+from quorate.cluster.wire.dispatch import NOTIFICATION, pack
 from quorate.errors import QuorateError
 from quorate.protocols.core import Message
 from quorate.protocols.engines import ENGINES

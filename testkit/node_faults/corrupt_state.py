@@ -5,8 +5,9 @@ from collections.abc import Callable
 from quorate.cluster.kv.store import make_record
 from quorate.cluster.kv.watch_rpc import machine_of
 from quorate.cluster.replica.replica import Replica
+from quorate.cluster.wire.methods import Method
 from quorate.cluster.wire.permissions import audited
-from quorate.cluster.wire.rpc import Method, ServerConnection
+from quorate.cluster.wire.rpc import ServerConnection
 
 KEY = b"\0corrupt-state"
 """The key that is corrupted by default. No workload reads it, because a replica serves a wrong value until a check has found it."""

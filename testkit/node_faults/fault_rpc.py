@@ -17,8 +17,9 @@ from quorate.cluster.client.faults import CLOCK, DISK, FAULTS_METHOD, PERIODS_MA
 from quorate.cluster.node.process.termination import kill_self
 from quorate.cluster.node.wiring import WiredNode
 from quorate.cluster.storage.files import RealFiles
+from quorate.cluster.wire.methods import Method
 from quorate.cluster.wire.permissions import OPERATOR, audited
-from quorate.cluster.wire.rpc import Method, ServerConnection
+from quorate.cluster.wire.rpc import ServerConnection
 from quorate.errors import BadRequest
 from quorate.testkit.node_faults.active_faults import clock_effects, disk_effects, query_proxy
 from quorate.testkit.node_faults.corrupt_state import state_fault_methods

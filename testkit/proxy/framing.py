@@ -12,16 +12,9 @@ from typing import Protocol, cast
 import msgpack
 
 from quorate.cluster.node.engines import known_messages
-from quorate.cluster.wire.rpc import (
-    CLIENT_ELEMENTS_MAX,
-    CLIENT_FRAME_MAX,
-    DECODER_BYTES,
-    NOTIFICATION,
-    PEER_FRAME_MAX,
-    REQUEST,
-    RESPONSE,
-    TLS_RECORD,
-)
+from quorate.cluster.wire.dispatch import CLIENT_FRAME_MAX, NOTIFICATION, PEER_FRAME_MAX, REQUEST, RESPONSE
+from quorate.cluster.wire.paced import CLIENT_ELEMENTS_MAX
+from quorate.cluster.wire.stream import DECODER_BYTES, TLS_RECORD
 from quorate.testkit.proxy.tap import TappedFrame
 
 MESSAGES = known_messages()

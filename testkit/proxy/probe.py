@@ -9,7 +9,7 @@ import asyncio
 from dataclasses import dataclass
 
 from quorate.clock import perf_counter_ns
-from quorate.cluster.wire.rpc import REQUEST, pack
+from quorate.cluster.wire.dispatch import REQUEST, pack
 from quorate.cluster.wire.tcp import connect, resolve, split_address
 from quorate.testkit.proxy.listener import Port
 from quorate.testkit.proxy.relay import PROBE

@@ -18,7 +18,8 @@ from quorate.clock import PreciseTiming
 from quorate.cluster.peers.hello import ANY_NODE
 from quorate.cluster.security.tls.names import Certificate, certificate_of
 from quorate.cluster.security.tls.node import NodeTls
-from quorate.cluster.wire.rpc import RESPONSE, WRITE_HIGH_WATER, pack
+from quorate.cluster.wire.dispatch import RESPONSE, pack
+from quorate.cluster.wire.stream import WRITE_HIGH_WATER
 from quorate.cluster.wire.tcp import Connect, connect, resolve, set_keepalive, split_address
 from quorate.errors import BadRequest, to_wire
 from quorate.testkit.proxy.framing import ENCRYPTED, Frame, Framer, FramingError

@@ -2,7 +2,7 @@
 
 from enum import Enum
 
-from quorate.errors import BadRequest, QuorateError, Refused as Refused, Uncertain
+from quorate.errors import BadRequest, QuorateError, Refused, Uncertain
 
 
 class Outcome(Enum):

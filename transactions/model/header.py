@@ -5,8 +5,8 @@ Quorate-Transaction: <gid>; branches=1; voted=shop.3f9a  response: the service j
 Quorate-Transaction: <gid>; failed=1                     response: the service joined and votes no
 
 In either response, `refused` can list the branches that were registered but had no effect. `readonly=1` means that none of the
-prepared branches has written anything. In a request, `calls` lists ids that the caller can revoke; see client/calls.py. In both
-directions, `wrote` lists digests of the XA databases in which services have written. Older releases ignore these four parameters.
+prepared branches has written anything. In a request, `calls` lists ids that the caller can revoke; see core/calls.py. In both
+directions, `wrote` lists digests of the XA databases in which services have written.
 """
 
 from collections.abc import Collection, Mapping
@@ -28,7 +28,7 @@ class TransactionHeader(NamedTuple):
     gid: str
     left: float = REMAINING_S_DEFAULT
     trace: str = ""
-    """The caller's trace context, from `tracing.carried`. Older releases ignore this parameter."""
+    """The caller's trace context, from `tracing.carried`."""
     calls: tuple[str, ...] = ()
     wrote: tuple[str, ...] = ()
 

@@ -21,7 +21,7 @@ GROUP = "_transactions"
 TIMEOUT_MS_MIN, TIMEOUT_MS_MAX = 10, 30 * 24 * 3_600_000
 """The range of transaction timeouts. A saga may last for weeks."""
 ROW_RETENTION_MS = 60 * 24 * 3_600_000
-"""How long databases retain the rows of a transaction, measured from its start. See also coordinator/retention.py."""
+"""How long databases retain the rows of a transaction, measured from its start. See also node/retention.py."""
 GID_LENGTH = 32
 """The number of hexadecimal digits in a gid: 12 for the start time in Unix milliseconds, followed by 20 random digits."""
 LABEL_LENGTH_MAX = 100

@@ -162,7 +162,7 @@ class DatabaseResource(ResourceManager):
     """A database outside the cluster, which stores its own `identity` and the records of its branches."""
 
     may_fail_over = False
-    """True if the database must be scanned for branches that a replica has brought back. See client/recovery.py."""
+    """True if the database must be scanned for branches that a replica has brought back. See core/recovery.py."""
 
     @abstractmethod
     async def read_identity(self) -> str:

@@ -21,8 +21,9 @@ from quorate.cluster.node.services import HostingNode, Service, StatusLine
 from quorate.cluster.replica.admission import Unpaced
 from quorate.cluster.replica.group_machine import GroupMachine
 from quorate.cluster.replicated_log import Consistency, client_is_too_old
+from quorate.cluster.wire.methods import Method
 from quorate.cluster.wire.permissions import ANY_USER, OPERATOR, Permission
-from quorate.cluster.wire.rpc import Method, ServerConnection
+from quorate.cluster.wire.rpc import ServerConnection
 from quorate.errors import BadRequest, Overloaded, Unavailable
 from quorate.protocols.shared import sessions
 from quorate.tasks import wait_until_set

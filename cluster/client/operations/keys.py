@@ -53,7 +53,7 @@ class KeyOperations(Operations):
 
         Args:
             key: The key, from 1 to 4,096 bytes long.
-            value: The value, at most 1.5 MiB. The limit is 1 MiB until an upgrade from release 0.2.0 is finished.
+            value: The value, at most 1.5 MiB. The limit can be 1 MiB while an upgrade is unfinished.
             lease: The lease to attach the key to, or its ID. With 0, the key has no lease.
             keep_lease: Whether the key keeps its current lease. If true, `lease` is ignored.
             keep_value: Whether the key keeps its current value. If true, `value` is used only if the key does not exist.

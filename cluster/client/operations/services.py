@@ -6,8 +6,8 @@ from quorate.clock import to_ms
 from quorate.cluster.client.operations.base import LINEARIZABLE, Operations
 from quorate.cluster.client.subscription import Subscription
 from quorate.cluster.replicated_log import Consistency, Leadership
+from quorate.cluster.wire.dispatch import CLIENT_FRAME_MAX
 from quorate.cluster.wire.request_limits import check_size
-from quorate.cluster.wire.rpc import CLIENT_FRAME_MAX
 from quorate.enclosing import admit_write
 from quorate.errors import BadRequest, Uncertain
 from quorate.inputs.arguments import as_bytes, check_flags

@@ -21,16 +21,11 @@ _FIXED_BYTES = {1: 8, 5: 4}
 _BRANCH_FIELDS, _NESTED_TXN_FIELDS = (2, 3), (4,)
 
 
-def is_repeated(field: Any) -> bool:
-    """Returns True for a repeated field. protobuf 7 has removed `label`, and protobuf 5 does not have `is_repeated`."""
-    return bool(field.is_repeated if hasattr(field, "is_repeated") else field.label == field.LABEL_REPEATED)
-
-
 @cache
 def can_be_large(descriptor: Any) -> bool:
     """Returns True if a message of this type can contain a list, at any depth."""
     fields = descriptor.fields
-    return any(map(is_repeated, fields)) or any(field.message_type and can_be_large(field.message_type) for field in fields)
+    return any(field.is_repeated or (field.message_type and can_be_large(field.message_type)) for field in fields)
 
 
 def in_slices(parts: Iterable[bytes]) -> Iterator[bytes]:
@@ -51,7 +46,7 @@ def protobuf_slices(message: Message) -> Generator[int, None, list[bytes]]:
     """Returns the encoding of a message as a list of pieces. After each slice of work, it yields the number of bytes that it has added."""
     pieces: list[bytes] = []
     for field, value in message.ListFields():
-        items = value if is_repeated(field) else [value]
+        items = value if field.is_repeated else [value]
         tag = _varint(field.number << 3 | _LENGTH_DELIMITED)
         if field.message_type and can_be_large(field.message_type):
             for item in items:
@@ -72,7 +67,7 @@ def _encoded_items(message: Message, field: Any, tag: bytes, items: Iterable[Any
             encoded = item.SerializeToString()
             yield tag + _varint(len(encoded)) + encoded
         else:
-            yield type(message)(**{field.name: [item] if is_repeated(field) else item}).SerializeToString()
+            yield type(message)(**{field.name: [item] if field.is_repeated else item}).SerializeToString()
 
 
 def _varint(number: int) -> bytes:

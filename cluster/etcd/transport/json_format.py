@@ -16,7 +16,7 @@ from google.protobuf.descriptor import FieldDescriptor
 from quorate.cluster.etcd import status
 from quorate.cluster.etcd.messages import Message
 from quorate.cluster.etcd.status import Code, RpcError
-from quorate.cluster.etcd.transport.encoding import can_be_large, is_repeated
+from quorate.cluster.etcd.transport.encoding import can_be_large
 from quorate.cluster.etcd.transport.resources import MESSAGE_BYTES_MAX, MIB, message_too_large
 from quorate.steps import Steps, run_at_once
 
@@ -73,7 +73,7 @@ def _arguments(descriptor: Any, value: object, depth_left: int) -> Steps[dict[st
     for name, given in value.items():
         if given is None or (field := fields.get(name)) is None:
             continue
-        if not is_repeated(field):
+        if not field.is_repeated:
             arguments[field.name] = yield from _argument(field, given, depth_left)
         elif isinstance(given, list):
             items = arguments[field.name] = list[object]()
@@ -171,7 +171,7 @@ def _format_of(field: Any) -> _Format:
         write = lambda number: json.dumps(names.get(number, number)).encode()  # noqa: E731
     else:
         write = lambda value: json.dumps(value).encode()  # noqa: E731
-    return _Format(f'"{field.name}":'.encode(), write, is_repeated(field))
+    return _Format(f'"{field.name}":'.encode(), write, field.is_repeated)
 
 
 def _base64(value: bytes) -> bytes:

@@ -10,9 +10,7 @@ from contextlib import suppress
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 lazy import ctypes
-
-with suppress(ImportError):  # Windows lacks this module. It runs no node, but programs there may import `quorate.embedded`.
-    import resource
+lazy import resource
 
 LIMIT_FILES = {"cgroup2": ("memory.max", "memory.high"), "cgroup": ("memory.limit_in_bytes",)}
 """The names of the files that hold memory limits, by cgroup file system type.

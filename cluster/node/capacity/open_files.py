@@ -7,12 +7,10 @@ connections.
 
 from asyncio import get_running_loop
 from contextlib import suppress
+lazy import resource
 
 from quorate.cluster.wire.draining import STOPPING
 from quorate.logs import logger
-
-with suppress(ImportError):  # Windows lacks this module. It runs no node, but programs there may import `quorate.embedded`.
-    import resource
 
 RESERVED_MAX = 1_000
 """The base number of file descriptors that are reserved and unavailable to client connections.

@@ -24,8 +24,9 @@ from quorate.cluster.replica.life_cycle import ReplicaState
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replica.state_hash import hash_in_steps
 from quorate.cluster.wire.codec import pack_value
+from quorate.cluster.wire.methods import Method
 from quorate.cluster.wire.permissions import OPERATOR, audited
-from quorate.cluster.wire.rpc import Method, ServerConnection
+from quorate.cluster.wire.rpc import ServerConnection
 from quorate.errors import BadRequest, QuorateError, Unavailable
 from quorate.logs import logger
 from quorate.protocols.core import NodeId

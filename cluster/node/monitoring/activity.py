@@ -14,8 +14,8 @@ from quorate.cluster.node.services import HostingNode
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.cluster.wire.meters import RequestMeters
+from quorate.cluster.wire.methods import Method
 from quorate.cluster.wire.permissions import OPERATOR
-from quorate.cluster.wire.rpc import Method
 from quorate.protocols.core import Status
 
 METHOD = "dashboard_activity"

@@ -16,10 +16,13 @@ from quorate.cluster.peers.dialing import say_hello
 from quorate.cluster.peers.hello import ANY_NODE
 from quorate.cluster.peers.tunnel import Tunnel
 from quorate.cluster.security.access.control import ConnectedCaller
+from quorate.cluster.wire.dispatch import unexpected_failure
 from quorate.cluster.wire.draining import STOPPING, wait_while
+from quorate.cluster.wire.methods import Method
 from quorate.cluster.wire.permissions import ANY_USER, ANYBODY, OPERATOR
-from quorate.cluster.wire.rpc import Method, ServerConnection, StreamFlusher, unexpected_failure
+from quorate.cluster.wire.rpc import ServerConnection
 from quorate.cluster.wire.splice import Splice
+from quorate.cluster.wire.stream import StreamFlusher
 from quorate.errors import BadRequest, QuorateError, Unavailable
 
 HANDSHAKES_MAX = 16

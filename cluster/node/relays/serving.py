@@ -13,8 +13,9 @@ import msgpack
 from quorate.cluster.node.services import HostingNode
 from quorate.cluster.security.tls.names import certificate_of, is_encrypted
 from quorate.cluster.wire.draining import wait_while
+from quorate.cluster.wire.methods import Method
 from quorate.cluster.wire.permissions import ANYBODY
-from quorate.cluster.wire.rpc import Method, ServerConnection
+from quorate.cluster.wire.rpc import ServerConnection
 from quorate.errors import Forbidden, Unavailable
 
 DRAIN_S_MAX = 1.5

@@ -17,8 +17,9 @@ from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replicated_log import ACCESS_GROUP, DEFAULT_GROUP
 from quorate.cluster.scheduler import Scheduler
 from quorate.cluster.security.access.accounts import Accounts
+from quorate.cluster.wire.methods import Method
 from quorate.cluster.wire.permissions import OPERATOR, Permission, Verb, audited
-from quorate.cluster.wire.rpc import Method, ServerConnection
+from quorate.cluster.wire.rpc import ServerConnection
 from quorate.errors import BadRequest, Overloaded, Unavailable
 from quorate.steps import Steps
 

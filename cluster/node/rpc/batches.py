@@ -13,8 +13,10 @@ from quorate.cluster.node.rpc.log_permissions import LogPermissions
 from quorate.cluster.node.services import HostingNode
 from quorate.cluster.replica.reading import WriteResponder
 from quorate.cluster.wire.batches import decode_batch, decode_results, encode_results
+from quorate.cluster.wire.dispatch import IN_FLIGHT_MAX
+from quorate.cluster.wire.methods import Method
 from quorate.cluster.wire.permissions import ANYBODY
-from quorate.cluster.wire.rpc import IN_FLIGHT_MAX, Method, ServerConnection
+from quorate.cluster.wire.rpc import ServerConnection
 from quorate.errors import QuorateError
 
 RESULTS_BYTES_MAX: Final = 1 << 20

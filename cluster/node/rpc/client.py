@@ -15,9 +15,10 @@ from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replica.request_handling import CHANGE_RETRY_S
 from quorate.cluster.replica.state_hash import hash_in_steps
 from quorate.cluster.replicated_log import Consistency
+from quorate.cluster.wire.methods import Method
 from quorate.cluster.wire.paced import WAITING_BYTES
 from quorate.cluster.wire.permissions import ANY_USER, ANYBODY, OPERATOR, audited
-from quorate.cluster.wire.rpc import Method, ServerConnection
+from quorate.cluster.wire.rpc import ServerConnection
 from quorate.errors import BadRequest, ChangeRefused, TooLarge
 from quorate.protocols.core import NUMBER_MAX, AddLearner, ForcePrimary, Member, MembershipChange, MoveMember, PromoteLearner, RemoveMember
 from quorate.protocols.shared.sessions import TOUCH

@@ -12,8 +12,9 @@ from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replicated_log import ACCESS_GROUP
 from quorate.cluster.security.access.owners import MARK, TAG_BYTES, owned_nonce
 from quorate.cluster.wire.batches import Batch
+from quorate.cluster.wire.methods import Caller
 from quorate.cluster.wire.permissions import Permission, Verb
-from quorate.cluster.wire.rpc import Caller, ServerConnection
+from quorate.cluster.wire.rpc import ServerConnection
 from quorate.errors import Overloaded, QuorateError
 from quorate.protocols.shared.session_table import NONCE_BYTES
 from quorate.protocols.shared.sessions import COMMAND_OFFSET, IN_SESSION, OPEN, PLAIN, SESSIONS_MAX, Sessions, Status

@@ -25,8 +25,9 @@ from quorate.cluster.security.access.grants import Grant, PermissionSet
 from quorate.cluster.security.access.owners import tag_of
 from quorate.cluster.security.access.secrets import SECRET_LENGTH_MAX, PasswordChecker, token_digest
 from quorate.cluster.security.tls.names import USER_URI, Certificate, certificate_of
+from quorate.cluster.wire.methods import Method
 from quorate.cluster.wire.permissions import ANY_USER, LeaseKeyPermission, Permission, Verb
-from quorate.cluster.wire.rpc import Method, ServerConnection
+from quorate.cluster.wire.rpc import ServerConnection
 from quorate.errors import Forbidden, Overloaded, QuorateError, Unavailable
 
 NODE = "node:"

@@ -19,7 +19,7 @@ from typing import NamedTuple, cast
 
 from quorate.cluster.security.tls.connecting import VerifyingProtocol
 from quorate.cluster.security.tls.contexts import reason_of
-from quorate.cluster.wire.rpc import TLS_RECORD
+from quorate.cluster.wire.stream import TLS_RECORD
 from quorate.tasks import BackgroundTasks
 
 HANDSHAKES_MAX = 4

@@ -55,7 +55,7 @@ class SqlBackend(_ServerBackend):
         ```
     """
 
-    def __init__(self, database: str | URL | Engine | AsyncEngine, *, create_tables: bool = True) -> None:
+    def __init__(self, database: "str | URL | Engine | AsyncEngine", *, create_tables: bool = True) -> None:
         super().__init__(partial(_asyncio_backend, database, create_tables=create_tables))
 
     def _closed_at_exit(self, inner: Any) -> Any:

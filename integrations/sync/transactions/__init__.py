@@ -56,4 +56,4 @@ lazy from quorate.transactions import (
     branch_key as branch_key,
 )
 
-globals()["__all__"] = [name for name in dir() if not name.startswith("_")]  # Type checkers read the imports instead.
+globals()["__all__"] = [name for name in dir() if name[0].isalpha()]  # Type checkers read the imports instead.

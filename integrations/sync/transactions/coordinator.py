@@ -8,7 +8,7 @@ from secrets import token_hex
 from types import TracebackType
 from typing import Concatenate, Literal, Self, Unpack, overload
 
-lazy import requests
+lazy from requests import Session as RequestsSession
 lazy from sqlalchemy.orm import Session
 
 from quorate.cluster.replicated_log import DEFAULT_GROUP
@@ -98,8 +98,8 @@ class Coordinator:
     def database[S: "Session"](self, name: str, url: Source, *, mode: Mode, sessionmaker: Callable[..., S]) -> Database[S]: ...
 
     def database(
-        self, name: str, url: Source | Callable[..., Session], *, mode: Mode, sessionmaker: Callable[..., Session] | None = None
-    ) -> Database[Session]:
+        self, name: str, url: "Source | Callable[..., Session]", *, mode: Mode, sessionmaker: "Callable[..., Session] | None" = None
+    ) -> "Database[Session]":
         """Declares a database that takes part in transactions. `quorate.transactions.Coordinator.database` describes the modes.
 
         Args:
@@ -119,7 +119,7 @@ class Coordinator:
         """
         return Database(self._lifetime, name, url, mode, sessionmaker)
 
-    def finish_branches_in(self, name: str, url: Source) -> None:
+    def finish_branches_in(self, name: str, url: "Source") -> None:
         """Declares a database for recovery only. This process finishes the branches that other processes have left unfinished in the
         database, but runs no transactions of its own there.
 
@@ -358,7 +358,7 @@ class Coordinator:
     """The httpx event hooks that propagate the current transaction: `httpx.Client(event_hooks=coordinator.httpx)`."""
 
     @staticmethod
-    def requests(session: requests.Session | None = None) -> requests.Session:
+    def requests(session: "RequestsSession | None" = None) -> "RequestsSession":
         """Makes a `requests.Session` propagate the current transaction to the services that it calls.
 
         The session keeps its authentication, hooks and adapters, including adapters that are mounted later. Outside a transaction, it

@@ -62,7 +62,7 @@ class RedisBackend(RedisConnector, Backend):
     caveat = "where a failover can admit two holders"
     """A warning, shown in `repr`, about the guarantees that do not survive a Redis failover."""
 
-    def __init__(self, redis: Redis | RedisCluster) -> None:
+    def __init__(self, redis: "Redis | RedisCluster") -> None:
         if find_spec("redis") is None:
             raise ModuleNotFoundError(
                 "RedisBackend requires redis-py; install Quorate with the \"redis\" extra: run pip install '.[redis]' in its "

@@ -7,20 +7,17 @@ belong to another event loop. Source: the Redis Cluster specification, "Redirect
 import asyncio
 from bisect import bisect_right
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
 
+lazy from redis import exceptions
 lazy from redis.asyncio import RedisCluster
+lazy from redis.asyncio.cluster import ClusterNode
 lazy from redis.asyncio.connection import AbstractConnection
 
 from quorate.clock import Timing, sleep
 from quorate.primitives.backends.redis.pipeline import Pipeline, Priority, Request, text
 from quorate.tasks import BackgroundTasks
-
-with suppress(ModuleNotFoundError):  # RedisBackend reports a missing redis-py when it is created.
-    from redis import exceptions
-    from redis.asyncio.cluster import ClusterNode
 
 RETRY_MS = 100
 """The backoff before a request is retried during a failover or a slot migration."""

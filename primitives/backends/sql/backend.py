@@ -66,7 +66,7 @@ class SqlBackend(Backend):
     caveat = "where a failover to an asynchronous replica can admit two holders"
     """A warning, shown in `repr`, about the guarantee that depends on the database's replication."""
 
-    def __init__(self, database: str | URL | AsyncEngine, *, create_tables: bool = True) -> None:
+    def __init__(self, database: "str | URL | AsyncEngine", *, create_tables: bool = True) -> None:
         if find_spec("sqlalchemy") is None or find_spec("greenlet") is None:
             raise ModuleNotFoundError(
                 "SqlBackend requires SQLAlchemy; install Quorate with the \"transactions\" extra: run pip install '.[transactions]' in its "

@@ -1,14 +1,11 @@
 """The default ACLs of the znodes that an authenticated client creates. Only that client's user can change or delete its locks."""
 
 from collections.abc import Mapping
-from contextlib import suppress
 from typing import Any
 
 lazy from kazoo.client import KazooClient
 lazy from kazoo.interfaces import IAsyncResult
-
-with suppress(ModuleNotFoundError):  # ZooKeeperBackend reports a missing kazoo when it is created.
-    from kazoo.security import CREATOR_ALL_ACL, make_acl
+lazy from kazoo.security import CREATOR_ALL_ACL, make_acl
 
 
 def default_acl(options: Mapping[str, Any]) -> list[Any] | None:

@@ -16,6 +16,7 @@ from types import TracebackType
 from typing import Any, NamedTuple
 from uuid import uuid4
 
+lazy from kazoo import exceptions
 lazy from kazoo.client import KazooClient
 lazy from kazoo.interfaces import IAsyncResult
 
@@ -40,9 +41,6 @@ from quorate.primitives.backends.zookeeper.queue import (
 )
 from quorate.primitives.backends.zookeeper.session import IN_FLIGHT_MAX, Node, ZooKeeperRequest, ZooKeeperSession, ZooKeeperSessionPool
 from quorate.primitives.errors import LockLost
-
-with suppress(ModuleNotFoundError):  # `from quorate import *` must work without kazoo. Only creating the backend fails.
-    from kazoo import exceptions
 
 SESSION_COUNT_MAX = 3
 """The maximum number of sessions that a contender tries. A contender opens another session if its session expires before it has joined the

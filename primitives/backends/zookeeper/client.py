@@ -20,17 +20,14 @@ from queue import Empty, SimpleQueue
 from threading import Thread, Timer
 from typing import Any, Protocol
 
+lazy from kazoo.client import KazooClient
+lazy from kazoo.exceptions import AuthFailedError, SessionExpiredError
+lazy from kazoo.handlers.threading import SequentialThreadingHandler
 lazy from kazoo.interfaces import IAsyncResult
-lazy from kazoo.protocol.states import WatchedEvent
+lazy from kazoo.protocol.states import EventType, KazooState, KeeperState, WatchedEvent
 
 from quorate.errors import BadRequest
 from quorate.primitives.backends.zookeeper.access import default_acl
-
-with suppress(ModuleNotFoundError):  # ZooKeeperBackend reports a missing kazoo when it is created.
-    from kazoo.client import KazooClient
-    from kazoo.exceptions import AuthFailedError, SessionExpiredError
-    from kazoo.handlers.threading import SequentialThreadingHandler
-    from kazoo.protocol.states import EventType, KazooState, KeeperState
 
 CONNECT_S_MAX = 10.0
 """An ensemble that does not respond for this long counts as unreachable."""

@@ -10,14 +10,12 @@ from functools import partial
 from typing import Any
 
 lazy from kazoo.client import KazooClient
+lazy from kazoo.exceptions import BadVersionError, NodeExistsError, NoNodeError, RolledBackError, SessionExpiredError
 lazy from kazoo.interfaces import IAsyncResult
 
 from quorate.primitives.backends.zookeeper.access import create_shared
 from quorate.primitives.backends.zookeeper.queue import ROOT, folder_of, list_names
 from quorate.primitives.backends.zookeeper.session import Node, ZooKeeperSession
-
-with suppress(ModuleNotFoundError):  # ZooKeeperBackend reports a missing kazoo when it is created.
-    from kazoo.exceptions import BadVersionError, NodeExistsError, NoNodeError, RolledBackError, SessionExpiredError
 
 KIND = "once"
 ANY_VERSION = -1

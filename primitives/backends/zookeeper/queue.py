@@ -21,13 +21,12 @@ from contextlib import suppress
 from itertools import islice
 from urllib.parse import quote, unquote
 
+lazy from kazoo.exceptions import NoAuthError, NoNodeError
+
 from quorate.primitives.backends.interface import Contender
 from quorate.primitives.backends.waiter import check_name, contender_of
 from quorate.primitives.backends.zookeeper.gaps import Gaps
 from quorate.primitives.backends.zookeeper.session import Node, ZooKeeperSession
-
-with suppress(ModuleNotFoundError):  # ZooKeeperBackend reports a missing kazoo when it is created.
-    from kazoo.exceptions import NoAuthError, NoNodeError
 
 ROOT = "/quorate"
 PREFIX_CHARS = 32

@@ -1,6 +1,4 @@
-"""The key layout of a queue, which is shared with clients of the previous Quorate version ("older clients").
-
-All clients read and write these keys:
+"""The key layout of a queue:
 
     count/put, count/done   The versions of these keys count the jobs added and removed. The difference is the queue's size.
     id/PERIOD/ID            Records the idempotency key of a recent job.
@@ -8,8 +6,8 @@ All clients read and write these keys:
     job/JOB NUL tries       The key's version counts how often the job has been taken.
     job/JOB NUL claim       Prevents workers from taking the job. The key is on the worker's lease, or has no lease if the job is delayed.
 
-Safety depends only on those keys: a worker takes a job by writing the job's claim key in a transaction. Older clients ignore the following
-keys:
+Safety depends only on those keys: a worker takes a job by writing the job's claim key in a transaction.
+The other keys are:
 
     free/JOB                The index entry of a job that can be taken.
     future/DUE/JOB          The index entry of a delayed job. The value is the error of the job's last attempt.
@@ -18,13 +16,13 @@ keys:
     returned/JOB            The key's version counts the attempts that were requeued and therefore do not count as failures.
     letter/NUMBER           Holds a dead letter.
 
-Each job has exactly one index entry, unless its worker's lease has expired or an older client has added or taken the job. The counters and
+Each job has exactly one index entry, unless its worker's lease has expired or the job was stored without an index. The counters and
 the index are adjacent in the key space, so one small read returns the first free job and shows whether any job is missing from the index
 (see Overview).
 
 JOB consists of "n", the job's position and a random number. The position is the version of count/put, read after `put` was called. A put
 that begins after another put has returned therefore sorts after that put, and concurrent puts do not conflict (compare Herlihy and Wing,
-"Linearizability", 1990, section 4). Older clients name jobs "SEGMENT/RANDOM" in hexadecimal, and order the jobs of one segment by revision.
+"Linearizability", 1990, section 4). Jobs from before the index are named "SEGMENT/RANDOM", and ordered by revision in each segment.
 """
 
 from random import Random
@@ -43,10 +41,7 @@ JOB_BYTES_MAX = RANGE_BYTES_MAX - 16_384
 job becomes a dead letter.
 """
 SEGMENT = 32
-"""The maximum number of jobs whose names share their first SEGMENT_BYTES bytes.
-
-Workers of the previous version must be able to read all such jobs in one page.
-"""
+"""The maximum number of jobs whose names share their first SEGMENT_BYTES bytes. A scan reads them in one page."""
 SEGMENT_BYTES = 16
 NAME_BYTES = 33
 POSITIONED = b"n"
@@ -123,14 +118,12 @@ class Layout:
     def freeing(self, job: bytes) -> list[Operation]:
         """Returns the writes that add an unclaimed job to the index of available jobs.
 
-        A job written by the previous Quorate version is not indexed, because its name does not contain its position.
+        A job from before the index is not indexed, because its name does not contain its position.
         """
         return [commands.put(self.free + job, b"")] if job.startswith(POSITIONED) else []
 
     def delaying(self, job: bytes, due_ms: int, error: str) -> list[Operation]:
-        """Returns the writes that delay an unclaimed job. A placeholder claim key keeps workers of the previous version from taking the
-        job.
-        """
+        """Returns the writes that delay an unclaimed job. A placeholder claim key keeps workers from taking it."""
         return [
             commands.put(self.jobs + job + CLAIM, b"delayed"),
             commands.put(self.future + f"{due_ms:016x}/".encode() + job, error),

@@ -6,7 +6,6 @@ full.
 
 import asyncio
 from collections import OrderedDict
-from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass
 from hashlib import blake2b
@@ -25,7 +24,6 @@ from quorate.primitives.backends.keys.handle import KeyHandle
 from quorate.primitives.backends.keys.store import final_range, wait_for_change
 from quorate.primitives.blocks import BlockCancellation
 from quorate.primitives.coordination.queue.layout import IDS_KEPT, Layout, Overview
-from quorate.primitives.coordination.queue.repair import REPAIRED_MAX, sweep
 from quorate.primitives.coordination.turns import run_in_turn
 from quorate.primitives.errors import Busy
 
@@ -231,10 +229,6 @@ class Producer:
                     leaving.end()
                 for put in batch:
                     self._resolve(put)
-                # Only workers of the previous version are running, and they leave stale index entries behind.
-                if after.indexed_count - after.size >= REPAIRED_MAX:
-                    with suppress(QuorateError):
-                        await sweep(self._store, layout)
                 return count_max if leaving else len(batch)
             for put in batch:
                 put.is_sent = False

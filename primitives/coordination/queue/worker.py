@@ -81,7 +81,7 @@ class Worker:
         is still the next job to become due.
         """
         self._stale_entry = b""
-        """The key of an index entry under free/ whose job was already taken by a worker of the previous version."""
+        """The key of an index entry under free/ whose job turned out to be taken."""
 
     async def take(self, wait: Wait | None) -> ClaimedJob | None:
         """Claims the next job. Without a `wait`, returns None if no job is available."""

@@ -22,7 +22,7 @@ from quorate.cluster.etcd.status import Code, RpcError
 from quorate.cluster.kv_api import commands, decoding
 from quorate.cluster.replicated_log import DEFAULT_GROUP, Consistency
 from quorate.cluster.security.tls.credentials import files_of
-from quorate.cluster.wire.rpc import REQUEST, pack
+from quorate.cluster.wire.dispatch import REQUEST, pack
 from quorate.cluster.wire.tcp import split_address
 from quorate.protocols.shared.sessions import plain
 
@@ -187,7 +187,7 @@ class NativePort(Port):
         frames = []
         for id, (method, body) in enumerate(requests, 1):
             encoded = commands.encode(body)
-            params = {"query": (int(Consistency.LINEARIZABLE), encoded), "watch": (id, encoded)}.get(method)
+            params = {"query": (int(Consistency.LINEARIZABLE), encoded), "watch": (id, encoded, True)}.get(method)
             frames.append(pack((REQUEST, id, method if params else "propose", (DEFAULT_GROUP, *(params or [plain(encoded)])))))
         return b"".join(frames)
 

@@ -173,7 +173,7 @@ class DeviceInjector(Injector):
             if not injection.ends_itself:
                 await self._restart_if_stopped(name)
         if has_survived or counted is not None:
-            injection._add_effects(counted, EFFECTS[type(injection.fault)], name)
+            injection._add_effects(counted, EFFECTS[type(injection.fault)])
         else:
             injection.notes.append(f"the effects on {name} were not counted, because it was restarted or did not respond")
 

@@ -112,11 +112,9 @@ class Injection:
         """
         self.touched[what] = self.touched.get(what, 0) + count
 
-    def _add_effects(self, effects: object, names: Mapping[str, str], source: str) -> None:
+    def _add_effects(self, effects: object, names: Mapping[str, str]) -> None:
         """Adds the effects that the proxy or a node has counted for this fault. `names` maps those of interest to keys of `touched`."""
-        if not isinstance(effects, dict):
-            self.notes.append(f"{source} runs an earlier release, which does not count the effects of a fault; restart it with this one")
-            return
+        assert isinstance(effects, dict), effects
         for name, what in names.items():
             self.add(what, effects.get(name, 0))
 

@@ -203,5 +203,5 @@ class LinkInjector(Injector):
                 "the effects were not counted, because the fault proxy does not know the fault; it may have been restarted"
             )
             return
-        effects = by_id[injection.id] if isinstance(by_id, dict) else None
-        injection._add_effects(effects, {name: PROXY_COUNTERS[name] for name in fault.counters}, "the fault proxy")
+        effects = by_id[injection.id] if isinstance(by_id, dict) else {}
+        injection._add_effects(effects, {name: PROXY_COUNTERS[name] for name in fault.counters})

@@ -12,13 +12,13 @@ from typing import ClassVar, Literal
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 
+from quorate.errors import Refused
 from quorate.transactions.application.actions.actions import TccAction
 from quorate.transactions.application.actions.xa import XaAction
 from quorate.transactions.application.api.coordinator import Coordinator
 from quorate.transactions.application.api.database import Database
 from quorate.transactions.application.outbox.message import OutboxMessage
 from quorate.transactions.application.topics.topics import TopicMessage
-from quorate.transactions.model.errors import Refused
 
 ADD = text("UPDATE account SET balance = balance + :cents WHERE id = :account")
 HOLD = text("UPDATE account SET balance = balance - :cents, held = held + :cents WHERE id = :account")

@@ -1,9 +1,9 @@
 """The simulator's adapter for Raft. This module chooses the options to test. `TermView` in terms_view.py reads the engine's state."""
 
 from quorate.protocols.raft import RaftOptions, messages, raft
-from quorate.protocols.raft.messages import HardState
 from quorate.protocols.shared import reads
 from quorate.protocols.shared.voting import ballots
+from quorate.protocols.shared.voting.ballots import HardState
 from quorate.testkit.engine_simulator.engines.terms_view import is_quick, term_engine
 from quorate.testkit.engine_simulator.engines.view import ELECTION_TICKS, Variant, limits, names_of
 from quorate.testkit.engine_simulator.swarm import Settings

@@ -15,7 +15,8 @@ from io import BytesIO
 from itertools import combinations
 from random import Random
 
-from quorate.cluster.backup.rescue import Source, rescue
+from quorate.cluster.backup.copies import Source
+from quorate.cluster.backup.rescue import rescue
 from quorate.cluster.backup.restoring import restore
 from quorate.cluster.config.settings import MemberConfig
 from quorate.cluster.overview.diagnosis import describe_state, spare

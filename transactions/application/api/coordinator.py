@@ -144,11 +144,11 @@ class Coordinator:
     def database(
         self,
         name: str,
-        url: str | URL | AsyncEngine | Callable[..., AsyncSession],
+        url: "str | URL | AsyncEngine | Callable[..., AsyncSession]",
         *,
         mode: Literal["xa", "at", "local"],
-        sessionmaker: Callable[..., AsyncSession] | None = None,
-    ) -> Database[AsyncSession]:
+        sessionmaker: "Callable[..., AsyncSession] | None" = None,
+    ) -> "Database[AsyncSession]":
         """Declares a database that takes part in transactions.
 
         The mode determines how the database takes part:
@@ -183,7 +183,7 @@ class Coordinator:
             sagas=self._sagas,
         )
 
-    def finish_branches_in(self, name: str, url: str | AsyncEngine) -> None:
+    def finish_branches_in(self, name: str, url: "str | AsyncEngine") -> None:
         """Declares a database for recovery only. This process finishes the branches that other processes have left unfinished in the
         database, but runs no transactions of its own there.
 

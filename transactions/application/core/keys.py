@@ -58,7 +58,7 @@ UNCOMMITTED = _Uncommitted()
 class GroupKeys(ResourceManager):
     """The resource manager for one key-value group of the cluster."""
 
-    asks_for_decisions = True  # See coordinator/groups.py.
+    asks_for_decisions = True  # See node/groups.py.
     has_details = True
 
     def __init__(self, group: str, client: Callable[[], Client]) -> None:

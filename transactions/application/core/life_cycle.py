@@ -136,9 +136,6 @@ class LifeCycle:
     def count_running_steps(self, change: int) -> None:
         self.running_step_count += change
 
-    def begin_rollback(self) -> None:
-        self.outcome = Outcome.ROLLING_BACK
-
     def decide(self, *, commit: bool) -> None:
         """Begins phase two."""
         self.become(Status.COMMITTING if commit else Status.ROLLING_BACK)
@@ -156,7 +153,7 @@ class LifeCycle:
         self.scopes.advance(Stage.REVOKED)
 
     def learn(self, outcome: Outcome) -> None:
-        """Records the outcome of a transaction that another process has finished."""
+        """Records what is known about the outcome outside phase two."""
         self.outcome = outcome
 
     def take_listeners(self) -> list[Callable[[], Awaitable[object]]]:

@@ -171,7 +171,7 @@ class CommitProtocol:
         await self._finish(commit=True)
 
     async def roll_back(self, reason: str) -> None:
-        self._life.begin_rollback()
+        self._life.learn(Outcome.ROLLING_BACK)
         await self._branches.abandon()
         recorded, gid, refused = "", self._life.gid, self._registrar.refused
         if self._registrar.is_in_log:

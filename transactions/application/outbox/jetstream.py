@@ -72,9 +72,9 @@ class JetStream(Broker["Client"]):
             if error.code == 400 and error.err_code not in STREAM_STATE_ERRORS:
                 raise MessageRejected(f"JetStream rejected the message: {error.description}") from None
             raise Unavailable(f"JetStream cannot store messages: {error.description}") from None
+        except (nats.errors.BadHeaderError, nats.errors.BadSubjectError) as error:
+            raise MessageRejected(str(error)) from None
         except nats.errors.Error as error:
-            if type(error).__name__ in ("BadHeaderError", "BadSubjectError"):  # Older nats-py versions lack BadHeaderError.
-                raise MessageRejected(str(error)) from None
             # The server reports a missing permission separately, and lets the request time out.
             reason = f"{error}; the connection's last error was {client.last_error}" if client.last_error else error
             raise Unavailable(f"NATS did not confirm the message: {reason}") from None

@@ -150,7 +150,7 @@ class SagaRegistry:
                 raise Unavailable(f"the Coordinator was closed before run {gid} had ended; the run is not affected") from None
 
     def on_notification(self, parameters: list[object]) -> None:
-        """Handles a notification from the leader. See coordinator/sagas/service.py."""
+        """Handles a notification from the leader. See node/saga_service.py."""
         match parameters:
             case [] if self.worker is not None:
                 self.worker.should_poll.set()

@@ -1,4 +1,4 @@
-"""Makes each savepoint a scope of the current transaction (client/scopes.py), so that its rollback also undoes messages, keys and actions.
+"""Makes each savepoint a scope of the current transaction (core/scopes.py), so that its rollback also undoes messages, keys and actions.
 
 An ORM session sends SAVEPOINT only before its next statement, so its savepoints are followed through its events as well.
 """

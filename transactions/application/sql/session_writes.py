@@ -1,4 +1,4 @@
-"""Attributes the writes of a session to the scopes (client/scopes.py) that have made them.
+"""Attributes the writes of a session to the scopes (core/scopes.py) that have made them.
 
 Invariant: a change to an ORM object belongs to the scope in which it was made, and not to the one in which it happens to be flushed.
 """

@@ -488,7 +488,7 @@ class Topics:
         await self._flush()
         await self.write(Join(consumer.topic, consumer.group))
         subscription = self._client.subscribe(
-            "topics_consume_traced" if self._is_upgraded() else "topics_consume",
+            "topics_consume_traced",
             self.worker,
             consumer.number,
             consumer.topic,

@@ -26,10 +26,7 @@ GONE = -1
 A consumer receives this value when its group has been removed or its process has been presumed dead.
 """
 TRACED = b"\xc1trace "
-"""The prefix of a stored body whose first line is the sender's trace context. No msgpack value begins with its first byte.
-
-Older consumers cannot decode such a body, so the leader removes the line for them. It is added only once all nodes are able to do so.
-"""
+"""The prefix of a stored body whose first line is the sender's trace context. No msgpack value begins with its first byte."""
 
 
 class NewMessage(NamedTuple):

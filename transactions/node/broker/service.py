@@ -16,8 +16,9 @@ lazy from pydantic import BaseModel
 
 from quorate.cluster.http.samples import Sample
 from quorate.cluster.node.services import HostingNode, Service
+from quorate.cluster.wire.methods import Method
 from quorate.cluster.wire.permissions import ANY_USER, Permission, Verb
-from quorate.cluster.wire.rpc import Method, ServerConnection
+from quorate.cluster.wire.rpc import ServerConnection
 from quorate.errors import BadRequest, QuorateError, Unavailable
 from quorate.protocols.shared import sessions
 from quorate.tasks import wait_until_set
@@ -26,7 +27,7 @@ from quorate.transactions.model.encoding import stamped
 from quorate.transactions.model.records import GROUP as COORDINATOR, State
 from quorate.transactions.model.resources import TOPICS
 from quorate.transactions.model.topics.operations import AnyOperation, Decide
-from quorate.transactions.model.topics.records import GONE, HeldMessages, Message, gid_of, split_trace
+from quorate.transactions.model.topics.records import GONE, HeldMessages, Message, gid_of
 from quorate.transactions.node.broker import permissions
 from quorate.transactions.node.broker.delivery import Consumer, Delivery, Process
 from quorate.transactions.node.broker.machine import TopicsMachine
@@ -78,7 +79,7 @@ class TopicsService(Service):
                     (int, str, int, str, str, int, int, bytes),
                     lambda *params: (permissions.of_topic(Verb.READ, params[3]),),
                 )
-                for name in ("topics_consume", "topics_consume_traced")
+                for name in ("topics_consume", "topics_consume_traced")  # Clients of 0.6.0 use both names.
             },
             "topics_answer": Method(self._answer, (int, str, list), PARTICIPANT),
             "topics_leave": Method(self._leave, (int,), ANY_USER),
@@ -124,8 +125,6 @@ class TopicsService(Service):
             raise BadRequest(f"cannot subscribe, because topic {topic!r:.110} has no group {group!r:.110}; join the consumer group first")
 
         def send(generation: int, messages: list[tuple[Message, int]]) -> None:
-            if method == "topics_consume":  # See `records.TRACED`.
-                messages = [(message._replace(body=split_trace(message.body)[1]), count) for message, count in messages]
             connection.notify(method, [number, packb((generation, messages))])
 
         process = delivery.on_process(worker, self.node.clock.now_ms())

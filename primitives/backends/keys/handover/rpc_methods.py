@@ -8,8 +8,9 @@ from quorate.cluster.kv.permissions import permissions_to_use_lease
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.results import LimitReached
 from quorate.cluster.node.services import HostingNode
+from quorate.cluster.wire.methods import Method
 from quorate.cluster.wire.permissions import ANY_USER, Permission, Verb
-from quorate.cluster.wire.rpc import Method, ServerConnection
+from quorate.cluster.wire.rpc import ServerConnection
 from quorate.errors import BadRequest, QuorateError
 from quorate.primitives.backends.interface import ANNOUNCE, DESCRIBE, SUBSCRIBE, UNSUBSCRIBE
 from quorate.primitives.backends.keys.handover.leader import TurnTracker, Work
