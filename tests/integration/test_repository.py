@@ -1,6 +1,7 @@
 """Rules for the tracked files: imports between layers and between tests, module docstrings, and no path of one machine."""
 
 import ast
+import re
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -12,7 +13,7 @@ from tests.support.checkout import LAYERS, tracked
 from tests.support.paths import ROOT
 
 PURE_FOLDERS = ("protocols/", "testkit/engine_simulator/", "testkit/fault_names.py")
-PURE_BASE = ("quorate.steps", "quorate.quantiles", "quorate.text")
+PURE_BASE = ("quorate.steps", "quorate.inputs.signatures", "quorate.quantiles", "quorate.text")
 """The modules of the base that pure code uses. The same rule holds for them."""
 IMPURE = frozenset(
     {"asyncio", "concurrent", "datetime", "io", "logging", "multiprocessing", "os", "pathlib", "secrets", "select", "selectors"}
@@ -128,3 +129,9 @@ def test_no_file_contains_a_machine_specific_path() -> None:
         wrong += [f"{path}:{number}" for number, line in enumerate(text.splitlines(), 1) if any(name in line for name in paths)]
 
     assert [] == wrong
+
+
+def test_only_the_components_of_a_transaction_assign_their_own_fields() -> None:
+    assigned = re.compile(r"\b_?(life|registrar|scopes)\.\w+ [-+|&]?= ")
+
+    assert [] == [str(path) for path, text in python_sources() if path.parts[0] in LAYERS and assigned.search(text)]

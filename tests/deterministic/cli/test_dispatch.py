@@ -41,7 +41,7 @@ def test_the_table_of_commands_lists_what_each_module_adds(module: str) -> None:
 def test_the_entry_point_of_a_service_command_is_loaded_alone(monkeypatch: pytest.MonkeyPatch) -> None:
     point = EntryPoint("ring", "quorate.cli.primitives.ring:add_to", SERVICE_COMMANDS)
     monkeypatch.delitem(COMMANDS, "primitives.ring")
-    monkeypatch.setattr("importlib.metadata.entry_points", lambda name: [point])
+    monkeypatch.setattr("quorate.cli.dispatch.entry_points", lambda name: [point])
 
     assert {"ring"} == names_in(application_for(["ring"]))
 

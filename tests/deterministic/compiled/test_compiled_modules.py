@@ -97,6 +97,12 @@ def test_no_compiled_module_has_a_construct_that_mypyc_compiles_differently(tree
     assert [] == [f"{PATHS[module]}:{line}: {rule}" for module, tree in trees.items() for line, rule in violations(tree)]
 
 
+def test_no_compiled_module_has_a_lazy_import(trees: dict[str, ast.Module]) -> None:
+    imports = {module: within([tree], (ast.Import, ast.ImportFrom)) for module, tree in trees.items()}
+
+    assert [] == [f"{PATHS[module]}:{node.lineno}" for module, nodes in imports.items() for node in nodes if node.is_lazy]
+
+
 def test_no_documented_class_or_function_is_compiled(trees: dict[str, ast.Module]) -> None:
     defined = {node.name for tree in trees.values() for node in tree.body if isinstance(node, (ast.ClassDef, *FUNCTIONS))}
     pages = "".join(path.read_text("utf-8") for path in (ROOT / "docs/reference/api").glob("*.md"))

@@ -8,7 +8,7 @@ from unittest import mock
 import pytest
 
 from quorate import Consistency
-from quorate.cluster.wire.rpc import pack
+from quorate.cluster.wire.dispatch import pack
 from quorate.errors import QuorateError
 from quorate.protocols.core import Entry, Kind
 from quorate.services import Method, Replica, ServerConnection

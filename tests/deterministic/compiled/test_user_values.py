@@ -17,7 +17,7 @@ import pytest
 from quorate import Consistency
 from quorate.cluster.replica.group_machine import GroupMachine
 from quorate.cluster.scheduler import Outcome
-from quorate.cluster.wire.rpc import pack
+from quorate.cluster.wire.dispatch import pack
 from quorate.errors import BadRequest, ChangeRefused, Overloaded
 from quorate.protocols.core import Configuration, Entry, Kind, Member, origin
 from quorate.protocols.raft import RaftOptions, raft

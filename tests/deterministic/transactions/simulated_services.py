@@ -335,12 +335,12 @@ class World:
     def clean_up_early(self, period_s: int = PERIOD_S, retention_s: int = RECORD_RETENTION_S) -> None:
         """Scales the day of the log's clock, and the 60 days for which databases retain their records, down to seconds."""
         for name, value in {
-            "coordinator.log_clock.PERIOD_MS": period_s * 1000,
-            "coordinator.log_clock.STEP_MS_MAX": 1000,
-            "coordinator.retention.TICK_INTERVAL_MS": 500,
-            "client.recovery.CLEANUP_INTERVAL_S": 1.0,
-            "sql.tables.ROW_RETENTION_MS": retention_s * 1000,
-            "client.protocol.SETTLE_AGE_MS_MAX": retention_s * 500,
+            "node.coordinator.log_clock.PERIOD_MS": period_s * 1000,
+            "node.coordinator.log_clock.STEP_MS_MAX": 1000,
+            "node.retention.TICK_INTERVAL_MS": 500,
+            "application.core.recovery.CLEANUP_INTERVAL_S": 1.0,
+            "application.sql.tables.ROW_RETENTION_MS": retention_s * 1000,
+            "application.core.protocol.SETTLE_AGE_MS_MAX": retention_s * 500,
         }.items():
             self.patch.setattr(f"quorate.transactions.{name}", value)
 

@@ -484,7 +484,7 @@ async def nothing(*_: object) -> None: ...
 
 
 def no_database_identity(patch: Patch) -> None:
-    for module in "client.branches", "at.row_locks":
+    for module in "application.core.branches", "application.at.row_locks":
         patch.setattr(f"quorate.transactions.{module}.qualified", lambda name, owner: name)
     patch.setattr(DecidingResource, "deciders", property(lambda database: (database.name,)))
 
@@ -520,7 +520,7 @@ def unknown_counts_as_rolled_back(patch: Patch) -> None:
 
 
 def the_decision_counts_as_the_outcome(patch: Patch) -> None:
-    for module in "verdicts", "client.protocol":
+    for module in "model.verdicts", "application.core.protocol":
         patch.setattr(f"quorate.transactions.{module}.verdict_of", lambda decision, branches: Verdict(decision))
 
 

@@ -27,14 +27,15 @@ def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
         yield cluster
 
 
-def start_with_a_user(cluster: LocalCluster, folder: Path, environment: dict[str, str] | None = None) -> Tour:
+def start_with_a_user(cluster: LocalCluster, folder: Path, environment: dict[str, str] | None = None, quorate: str = "quorate") -> Tour:
     """The user `backup` has only the right to operate."""
     cluster.start(environment=environment or {})
     cluster.wait_ready()
     tour, tls = Tour(folder), cluster.directory.certificates_path
     tour.environment |= {"QUORATE_ENDPOINTS": cluster.endpoints, "QUORATE_AUTHORITY": f"{tls}/authority.pem"}
     tour.environment["QUORATE_CERTIFICATE"] = f"{tls}/admin.pem"
-    tour.run("quorate role allow ops operate && quorate user add backup --role ops && quorate user token backup >backup.token", codes=[0])
+    for words in "role allow ops operate", "user add backup --role ops", "user token backup >backup.token":
+        tour.run(f"{quorate} {words}", codes=[0])
     return tour
 
 
@@ -117,12 +118,12 @@ def test_secrets_are_not_written_to_a_terminal(cluster: LocalCluster, tmp_path: 
     assert 2 == done.returncode and b"standard output is a terminal" in done.stderr
 
 
-def test_backups_work_with_release_0_2(cluster: LocalCluster, tmp_path: Path) -> None:
+def test_a_backup_of_release_0_2_is_restored(cluster: LocalCluster, tmp_path: Path) -> None:
     older = install_older_release(tmp_path / "older", RELEASE_0_2)
-    tour = start_with_a_user(cluster, tmp_path, older)
     old_command = f"PYTHONPATH={older['PYTHONPATH']} {sys.executable} -P -m quorate.cli.main"
-    tour.run(f"quorate put x 1 && quorate backup new && {old_command} backup old && {old_command} backup verify new", codes=[0])
+    tour = start_with_a_user(cluster, tmp_path, older, old_command)
+    tour.run(f"{old_command} put x 1 && {old_command} backup old", codes=[0])
 
-    assert ["included", "omitted"] == [users_in(tour, file) for file in ("new", "old")]
+    assert "omitted" == users_in(tour, "old")
     assert "lacks the cluster's users and roles" in restore(cluster, tour, "old --without-users")
     assert "1" == tour.run("quorate get x", codes=[0])

@@ -13,7 +13,7 @@ from quorate.testkit.chaos.faults.links import ProxyClient
 from quorate.transactions import Coordinator
 from tests.support.cluster.pages import fetch
 from tests.support.cluster.processes import running_cluster, wait_complete
-from tests.support.older_release import RELEASE_0_2, RELEASE_0_3, install_older_release
+from tests.support.older_release import install_older_release
 from tests.support.waiting import until
 
 
@@ -72,23 +72,21 @@ async def test_the_page_shows_a_lock_with_its_waiter_and_an_unfinished_transacti
     assert re.fullmatch(r"1 unfinished, the oldest began \d[\d.]* (ms|s|min) ago", transactions), transactions
 
 
-async def test_nodes_of_this_release_and_of_release_0_2_show_each_other(tmp_path: Path) -> None:
+async def test_nodes_of_this_release_and_of_the_previous_one_show_each_other(tmp_path: Path) -> None:
     with LocalCluster.create(tmp_path / "cluster") as cluster:
-        cluster.start("n2", "n3", environment=install_older_release(tmp_path / "release", RELEASE_0_2))
+        cluster.start("n2", "n3", environment=install_older_release(tmp_path / "release"))
         cluster.start("n1")
         wait_complete(cluster)
         async with connect(cluster.endpoints, timeout=60) as client:
             await client.put("greeting", "hello")
 
-        expected = {"n1": "<b>1</b> more can fail", "n2": "<b>1</b> more may fail", "n3": "<b>1</b> more may fail"}  # The wording differs.
-        await until(lambda: all(text in fetch(cluster, name) for name, text in expected.items()), "all are shown", blocking=True)
-        await until(lambda: "No recent history from n2, n3." in fetch(cluster, "n1"), "the older nodes are named", blocking=True)
+        await until(lambda: all("<b>1</b> more can fail" in fetch(cluster, name) for name in cluster.names), "all are shown", blocking=True)
         await until(lambda: "hello" in fetch(cluster, "n1", "/dashboard/keys"), "the key is listed", blocking=True)
 
 
 async def test_the_page_of_an_isolated_node_names_the_fault_and_still_shows_all_nodes(tmp_path: Path) -> None:
     with LocalCluster.create(tmp_path / "cluster", proxied=True) as cluster:
-        cluster.start("n3", environment=install_older_release(tmp_path / "release", RELEASE_0_3))
+        cluster.start("n3", environment=install_older_release(tmp_path / "release"))
         cluster.start("n1", "n2")
         wait_complete(cluster)
         async with ProxyClient(cluster.record.proxy.control) as proxy:

@@ -10,7 +10,7 @@ from quorate import Credentials, Forbidden, connect
 from quorate.cluster.client import probe
 from quorate.cluster.local import LocalCluster
 from tests.support.cluster.secured_cluster import add_shop, cluster, terminal
-from tests.support.older_release import RELEASE_0_5, install_older_release
+from tests.support.older_release import install_older_release
 from tests.support.waiting import PATIENCE_S, wait_until
 
 __all__ = ["cluster", "terminal"]
@@ -59,7 +59,7 @@ async def test_a_follower_forwards_only_the_renewals_that_the_leader_would_allow
 @pytest.mark.parametrize("older_client", [False, True])
 @pytest.mark.parametrize("older_nodes", [["n1"], ["n2", "n3"]])
 def test_a_lease_outlasts_the_leader_of_a_mixed_cluster(tmp_path, older_nodes, older_client):
-    older = install_older_release(tmp_path / "older", RELEASE_0_5)
+    older = install_older_release(tmp_path / "older")
     with LocalCluster.create(tmp_path / "nodes") as cluster:
         cluster.start(environment=older)
         cluster.wait_ready()

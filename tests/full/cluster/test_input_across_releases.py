@@ -1,4 +1,4 @@
-"""Oversized requests and data paths, between this release and 0.2.0."""
+"""Oversized requests and data paths, across releases."""
 
 import os
 import subprocess
@@ -45,7 +45,7 @@ def output_of(program: str, *arguments: str, folder: Path, environment: dict[str
 
 
 def test_an_older_client_gets_a_definite_error_for_an_oversized_request(tmp_path: Path) -> None:
-    older = install_older_release(tmp_path / "older", RELEASE_0_2)
+    older = install_older_release(tmp_path / "older")
     with running_cluster(tmp_path / "cluster", nodes=1) as cluster:
         assert "limit of 4 MiB" in output_of(OVERSIZED_PUT, cluster.endpoints, folder=tmp_path, environment=older)
 

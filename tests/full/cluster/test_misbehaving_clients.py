@@ -98,7 +98,7 @@ async def test_garbage_closes_the_connection_and_nothing_else(shared: LocalClust
         (frame(0, 5, "propose", ["elsewhere", b""]), ["BadRequest", "elsewhere", "default"]),
         (frame(0, 6, "propose", ["default", b"x" * (3 << 20)]), ["TooLarge"]),
         (frame(0, 7, "reconfigure", ["default", ["explode"]]), ["BadRequest", "promote"]),
-        (frame(0, 8, "watch", ["default", 1, b"\xc1"]), ["BadRequest"]),
+        (frame(0, 8, "watch", ["default", 1, b"\xc1", True]), ["BadRequest"]),
     ],
 )
 async def test_an_invalid_request_gets_an_error_that_states_what_is_expected(
@@ -142,7 +142,7 @@ async def test_a_client_that_never_reads_replies_does_not_grow_the_nodes_memory(
         host, port = cluster.client_address("n1").rsplit(":", 1)
         _, greedy = await asyncio.open_connection(host, int(port), limit=1024)
         _, watcher = await asyncio.open_connection(host, int(port), limit=1024)
-        watcher.write(frame(0, 1, "watch", ["default", 1, commands.encode(commands.watch(*commands.single(b"large")))]))
+        watcher.write(frame(0, 1, "watch", ["default", 1, commands.encode(commands.watch(*commands.single(b"large"))), True]))
         greedy.transport.set_write_buffer_limits(high=1 << 30)
         for number in range(4_000):
             greedy.write(frame(0, number, "query", ["default", 2, commands.encode(commands.get(b"large"))]))

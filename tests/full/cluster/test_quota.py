@@ -1,10 +1,7 @@
 """The storage quota on real nodes: with a real memory limit, beside the previous release, and against the memory that keys really take."""
 
 import asyncio
-import os
 import re
-import subprocess
-import sys
 from contextlib import AsyncExitStack
 from itertools import count
 from pathlib import Path
@@ -16,7 +13,6 @@ from quorate.cluster.kv_api import commands, decoding
 from quorate.cluster.local import LocalCluster
 from tests.support.cluster.pages import fetch
 from tests.support.cluster.processes import STEADY, follower, running_cluster, wait_complete
-from tests.support.older_release import RELEASE_0_2, install_older_release
 from tests.support.shell import QUORATE, shell
 from tests.support.waiting import PATIENCE_S, until
 
@@ -83,23 +79,6 @@ async def test_a_connection_keeps_no_memory_of_its_large_requests(tmp_path: Path
                 await client.put("key", bytes(MIB))
             assert 400 == (await client.get("key")).version
         assert "MemoryError" not in cluster.log_path("n1").read_text()
-
-
-async def test_release_0_2_works_beside_a_node_with_a_quota(tmp_path: Path) -> None:
-    older = install_older_release(tmp_path / "older", RELEASE_0_2)
-    with LocalCluster.create(tmp_path / "cluster", settings=STEADY) as cluster:
-        cluster.configure("n1", {"store": {"quota_mib": 2}})
-        cluster.start("n1")
-        cluster.start("n2", "n3", environment=older)
-        wait_complete(cluster)
-        async with connect(cluster.endpoints, timeout=PATIENCE_S) as client:
-            if cluster.wait_leader() != "n1":
-                await client.transfer_leadership(to="n1")
-            assert 21 == len(await fill(client))
-        assert 0 == cluster.status("n2").quota_bytes
-        put = [sys.executable, "-m", "quorate.cli.main", "put", "small", "1", "--timeout", "2", "--endpoints", cluster.endpoints]
-        refused = await asyncio.to_thread(subprocess.run, put, env=os.environ | older, cwd=tmp_path, capture_output=True, text=True)
-        assert "error: the storage quota is exceeded" in refused.stderr
 
 
 async def test_an_embedded_node_has_a_quota(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:

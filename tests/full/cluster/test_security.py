@@ -16,7 +16,7 @@ import pytest
 from quorate import Credentials, connect
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.security.tls import authority
-from quorate.cluster.wire.rpc import TLS_RECORD
+from quorate.cluster.wire.stream import TLS_RECORD
 from quorate.cluster.wire.tcp import split_address
 from quorate.primitives.backends.interface import PREFIX
 from tests.support.cluster.processes import running_cluster

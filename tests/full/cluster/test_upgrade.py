@@ -1,4 +1,4 @@
-"""Rolling upgrades with the real code of the five releases before this one."""
+"""Rolling upgrades with the real code of the previous release, and offline upgrades with that of the earlier ones."""
 
 import asyncio
 import json
@@ -13,6 +13,7 @@ import pytest
 
 from quorate import ChangeRefused, connect
 from quorate.cluster.local import LocalCluster
+from quorate.cluster.local.process import identity_of
 from quorate.cluster.replicated_log import COMMANDS_VERSION, DEFAULT_GROUP, FIRST_OWN_GROUPS
 from quorate.cluster.storage.metadata import FORMAT
 from quorate.transactions import Coordinator
@@ -20,13 +21,14 @@ from tests.support.documentation.tours import Tour
 from tests.support.older_release import LATEST_RELEASE, RELEASE_0_2, RELEASE_0_3, RELEASE_0_4, RELEASE_0_5, install_older_release
 from tests.support.terminal import Terminal
 from tests.support.upgrades import hosts, older_program, states
-from tests.support.waiting import PATIENCE_S, until
+from tests.support.waiting import PATIENCE_S, until, wait_until
 from tests.support.workload import Workload
 
 pytestmark = [pytest.mark.failover, pytest.mark.timeout(300)]
 
 CONCURRENT_WRITES = 40
-DIRECTORY_FORMATS = {LATEST_RELEASE: 7, RELEASE_0_5: 6, RELEASE_0_4: 5, RELEASE_0_3: 4, RELEASE_0_2: 3}
+LATEST_FORMAT = 7
+EARLIER_RELEASES = RELEASE_0_5, RELEASE_0_4, RELEASE_0_3, RELEASE_0_2
 OLDER_LOAD = """
 import asyncio, json, sys
 import quorate
@@ -54,14 +56,13 @@ asyncio.run(main())
 """
 
 
-@pytest.fixture(params=DIRECTORY_FORMATS)
-def commit(request: pytest.FixtureRequest) -> str:
-    return request.param
-
-
 @pytest.fixture
-def older(tmp_path_factory: pytest.TempPathFactory, commit: str) -> dict[str, str]:
-    return install_older_release(tmp_path_factory.mktemp("older"), commit)
+def older(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
+    return install_older_release(tmp_path_factory.mktemp("older"))
+
+
+def run_older(older: dict[str, str], *words: str) -> None:
+    subprocess.run([sys.executable, "-P", "-m", "quorate.cli.main", *words], env=os.environ | older, check=True, timeout=2 * PATIENCE_S)
 
 
 def formats(cluster: LocalCluster) -> list[int]:
@@ -78,7 +79,6 @@ async def older_load(endpoints: str, older: dict[str, str]) -> AsyncIterator[Non
     assert {"failed_count": 0, "violations": []} == json.loads(report)
 
 
-@pytest.mark.exhaustive(keep=2)
 @pytest.mark.every_engine
 async def test_a_cluster_is_upgraded_downgraded_and_upgraded_again_under_load(tmp_path: Path, engine: str, older: dict[str, str]) -> None:
     """Each node leads after its restart, and starts from snapshots that the other release wrote."""
@@ -130,9 +130,8 @@ async def test_a_cluster_is_upgraded_downgraded_and_upgraded_again_under_load(tm
         assert f"format version {FORMAT}" in cluster.log_path("n1").read_text()
 
 
-@pytest.mark.exhaustive(keep=2)
 async def test_a_client_gets_batches_as_in_the_older_release_and_the_logs_stay_readable_until_the_finish(
-    tmp_path: Path, older: dict[str, str], commit: str
+    tmp_path: Path, older: dict[str, str]
 ) -> None:
     """The node takes no snapshot, so each release replays all entries that the other release has written."""
 
@@ -161,13 +160,13 @@ async def test_a_client_gets_batches_as_in_the_older_release_and_the_logs_stay_r
         async with connect(cluster.endpoints, timeout=PATIENCE_S) as client, coordinator:
             for release in (None, {}, older, {}):
                 count = await entry_count_with(release)
-                assert count >= CONCURRENT_WRITES if commit == RELEASE_0_2 else count < CONCURRENT_WRITES / 2
+                assert count < CONCURRENT_WRITES / 2
             await client.call("finish_upgrade")
             assert await entry_count_with(None) < CONCURRENT_WRITES / 2
             assert 5 == (await client.get("key-0")).version == (await client.group("orders").get("other-0")).version
 
 
-async def test_a_cluster_formed_from_both_releases_has_an_unfinished_upgrade(tmp_path: Path, older: dict[str, str], commit: str) -> None:
+async def test_a_cluster_formed_from_both_releases_has_an_unfinished_upgrade(tmp_path: Path, older: dict[str, str]) -> None:
     with LocalCluster.create(tmp_path, nodes=2) as cluster:
         cluster.start("n1", environment=older)
         cluster.start("n2")
@@ -175,7 +174,7 @@ async def test_a_cluster_formed_from_both_releases_has_an_unfinished_upgrade(tmp
         await until(lambda: (status := cluster.statuses()["n2"]) and status.ready, "n2 is ready", blocking=True)
 
         assert ["older release", "may go back"] == states(Terminal(tmp_path))
-        assert [DIRECTORY_FORMATS[commit]] * 2 == formats(cluster)
+        assert [LATEST_FORMAT] * 2 == formats(cluster)
         assert "An upgrade is not finished" in Terminal(tmp_path)("status").out
 
 
@@ -190,7 +189,7 @@ async def test_the_older_release_cannot_join_after_the_finish(tmp_path: Path, ol
         await until(lambda: "has finished its upgrade" in cluster.log_path("n3").read_text(), "n3 is refused", blocking=True)
 
 
-async def test_release_0_2_cannot_join_a_cluster_that_is_being_upgraded_from_the_latest_release(tmp_path: Path) -> None:
+async def test_release_0_5_cannot_join_a_cluster_that_is_being_upgraded_from_the_latest_release(tmp_path: Path) -> None:
     with LocalCluster.create(tmp_path / "nodes") as cluster:
         for release in (install_older_release(tmp_path / "latest"), None):
             cluster.start(environment=release)
@@ -198,21 +197,17 @@ async def test_release_0_2_cannot_join_a_cluster_that_is_being_upgraded_from_the
             cluster.stop(*cluster.names)
         cluster.wipe("n3")
         cluster.start("n1", "n2")
-        cluster.start("n3", environment=install_older_release(tmp_path / "older", RELEASE_0_2))
+        cluster.start("n3", environment=install_older_release(tmp_path / "older", RELEASE_0_5))
 
-        await until(lambda: "has finished its upgrade" in cluster.log_path("n3").read_text(), "n3 is refused", blocking=True)
-        assert [DIRECTORY_FORMATS[LATEST_RELEASE]] * 2 == formats(cluster)[:2]
+        await until(lambda: "upgrade to 0.6.0 first" in cluster.log_path("n3").read_text(), "n3 is refused", blocking=True)
+        assert [LATEST_FORMAT] * 2 == formats(cluster)[:2]
 
 
 @pytest.mark.exhaustive(keep=1)
-@pytest.mark.parametrize(
-    ("commits", "stored_format"),
-    [(("512c06d", RELEASE_0_2), 2), (("512c06d", RELEASE_0_2, LATEST_RELEASE), 2), ((RELEASE_0_2, LATEST_RELEASE), 3)],
-)
+@pytest.mark.parametrize(("commits", "stored_format"), [(("512c06d", RELEASE_0_2), 2), ((RELEASE_0_2,), 3)])
 async def test_a_cluster_that_never_finished_its_earlier_upgrades_rolls_back_and_forth_and_finishes_all(
-    tmp_path: Path, commits: tuple[str, ...], stored_format: int
+    tmp_path: Path, older: dict[str, str], commits: tuple[str, ...], stored_format: int
 ) -> None:
-    first, *later = (install_older_release(tmp_path / commit, commit) for commit in commits)
 
     async def roll(release: dict[str, str]) -> None:
         for name in cluster.names:
@@ -222,10 +217,12 @@ async def test_a_cluster_that_never_finished_its_earlier_upgrades_rolls_back_and
             await load.progress(20)
 
     with LocalCluster.create(tmp_path / "nodes") as cluster:
-        cluster.start(environment=first)
-        await until(lambda: hosts(cluster, *FIRST_OWN_GROUPS), "the oldest release serves", patience_s=90, blocking=True)
+        for release in (*(install_older_release(tmp_path / commit, commit) for commit in commits), older):
+            cluster.stop(*cluster.names)
+            cluster.start(environment=release)
+            await until(lambda: hosts(cluster, *FIRST_OWN_GROUPS), "the release serves", patience_s=90, blocking=True)
         async with Workload(cluster.endpoints, writers=4, readers=1) as load:
-            for release in (*later, {}, later[-1], {}):
+            for release in ({}, older, {}):
                 await roll(release)
             assert [stored_format] * 3 == formats(cluster)
             assert {"finished": True} == await asyncio.to_thread(Terminal(tmp_path / "nodes").json, "upgrade", "finish")
@@ -234,7 +231,6 @@ async def test_a_cluster_that_never_finished_its_earlier_upgrades_rolls_back_and
         assert [] == await load.verify()
 
 
-@pytest.mark.exhaustive(keep=1)
 def test_users_and_backups_work_before_the_finish_and_after_a_downgrade(tmp_path: Path, older: dict[str, str]) -> None:
     def start(release: dict[str, str]) -> None:
         cluster.start(environment=release)
@@ -268,9 +264,43 @@ def test_users_and_backups_work_before_the_finish_and_after_a_downgrade(tmp_path
         assert "ada" in tour.run("quorate user list", codes=[0])
 
 
-def test_an_embedded_node_finishes_its_own_upgrade(tmp_path: Path, older: dict[str, str]) -> None:
+@pytest.mark.exhaustive(keep=2)
+@pytest.mark.parametrize("commit", EARLIER_RELEASES)
+def test_an_earlier_release_is_refused_by_name_and_its_data_opens_after_an_offline_upgrade(tmp_path: Path, commit: str) -> None:
+    environment, quorate = install_older_release(tmp_path / "older", commit), Terminal(tmp_path / "nodes")
+    with LocalCluster.create(tmp_path / "nodes") as cluster:
+        cluster.start(environment=environment)
+        cluster.wait_ready(timeout_s=PATIENCE_S)
+        run_older(environment, "put", "old", "value", "--endpoints", cluster.endpoints, "--timeout", "60")
+        assert "runs a release before 0.6.0" in quorate("get", "old", "--timeout", "2").err
+        assert "cannot work with the release of n1, n2, n3" in quorate("status").out
+        cluster.restart("n1")
+        wait_until(lambda: "The release on n2, n3 does not allow" in quorate("upgrade", "status").out, "the older members are named")
+
+        cluster.stop(*cluster.names)
+        cluster.start()
+        cluster.wait_ready(timeout_s=PATIENCE_S)
+
+        assert {"finished": True} == quorate.json("upgrade", "finish")
+        assert "value" == quorate("get", "old").out.strip()
+
+
+def test_this_release_stops_a_local_cluster_that_the_previous_one_started(tmp_path: Path, older: dict[str, str]) -> None:
+    run_older(older, "up", "--detach", "--proxy", "--data", str(tmp_path))
+    cluster = LocalCluster.open(tmp_path, attached=False)
+    pids = [*(node.pid for node in cluster.record.nodes.values()), cluster.record.proxy.pid]
+    try:
+        assert all(map(identity_of, pids))
+    finally:
+        assert 0 == Terminal(tmp_path)("down").code
+
+    assert not any(map(identity_of, pids))
+
+
+@pytest.mark.parametrize("commit", [LATEST_RELEASE, *EARLIER_RELEASES])
+def test_an_embedded_node_finishes_its_own_upgrade(tmp_path_factory: pytest.TempPathFactory, tmp_path: Path, commit: str) -> None:
     stored_formats = []
-    for release in (older, {}):
+    for release in (install_older_release(tmp_path_factory.mktemp("older"), commit), {}):
         subprocess.run([sys.executable, "-P", "-c", EMBEDDED, tmp_path], env=os.environ | release, check=True, timeout=PATIENCE_S)
         stored_formats.append(json.loads((tmp_path / "identity.json").read_text())["format"])
 

@@ -14,7 +14,6 @@ from tests.support.waiting import until
 pytestmark = [pytest.mark.timeout(600)]
 
 RUNBOOK = page("docs/operations/runbooks.md").partition("### A link is broken")[2].partition("\n### ")[0]
-WITHOUT_LINK_REPORTS = "7f293b63"
 
 
 @pytest.mark.parametrize(
@@ -29,7 +28,7 @@ WITHOUT_LINK_REPORTS = "7f293b63"
 async def test_the_runbook_restores_fault_tolerance(tmp_path: Path, fault: str, symptom: str, older: tuple[str, ...]) -> None:
     with LocalCluster.create(tmp_path / "nodes", proxied=True) as cluster:
         if older:
-            cluster.start(*older, environment=install_older_release(tmp_path / "release", WITHOUT_LINK_REPORTS))
+            cluster.start(*older, environment=install_older_release(tmp_path / "release"))
         cluster.start()
         cluster.wait_ready()
         operator, [block] = Tour(tmp_path), blocks(RUNBOOK)

@@ -152,7 +152,10 @@ async def check_permissions(operator: Operator, key: str) -> None:
 
 
 async def test_sagas_are_refused_until_the_upgrade_is_finished_and_older_clients_keep_working(operator: Operator) -> None:
-    cluster, older = operator.prepare("raft", 1), install_older_release(operator.folder / "release", RELEASE_0_4)
+    cluster, older = operator.prepare("raft", 1), install_older_release(operator.folder / "release")
+    cluster.start(environment=install_older_release(operator.folder / "without sagas", RELEASE_0_4))
+    cluster.wait_ready(timeout_s=PATIENCE_S)
+    cluster.stop("n1")
     await operator.start(**older)
     (operator.folder / "older.py").write_text(OLDER_CLIENT)
     python, shop = f"PYTHONPATH={older['PYTHONPATH']} {sys.executable} -P", Shop(cluster.endpoints)

@@ -7,13 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from quorate import BadRequest, connect
+from quorate import connect
 from quorate.cluster.local import LocalCluster
-from quorate.transactions import Coordinator, Outcome
-from quorate.transactions.model.administration import Administration
-from tests.support.older_release import RELEASE_0_3, install_older_release
+from quorate.transactions import Outcome
+from tests.support.older_release import install_older_release
 from tests.support.transactions.services import new_stock, stock_of, until_ended
-from tests.support.waiting import until
 
 PROGRAM = """
 import asyncio, os, sys
@@ -49,8 +47,8 @@ asyncio.run(main())
 
 
 @pytest.mark.parametrize("are_nodes_older", [True, False], ids=["older nodes", "newer nodes"])
-async def test_a_new_process_finishes_old_branches_and_an_old_one_leaves_new_branches_alone(tmp_path: Path, are_nodes_older: bool) -> None:
-    older = install_older_release(tmp_path / "older", RELEASE_0_3)
+async def test_processes_of_both_releases_finish_the_branches_of_each_other(tmp_path: Path, are_nodes_older: bool) -> None:
+    older = install_older_release(tmp_path / "older")
     (tmp_path / "shop.py").write_text(PROGRAM)
     url = await new_stock(None, tmp_path, "shop")
 
@@ -64,30 +62,18 @@ async def test_a_new_process_finishes_old_branches_and_an_old_one_leaves_new_bra
     async def crash(release: dict[str, str]) -> str:
         return (await (await start("crashes", release)).communicate())[0].decode().strip()
 
-    async def is_ownerless() -> bool:
-        [shown] = (await Administration(client).status(gid=gid, limit=1)).shown
-        return [0, 0] == [each.worker_count for each in shown.awaited]
-
     processes: list[asyncio.subprocess.Process] = []
     with LocalCluster.create(tmp_path / "nodes", nodes=1) as cluster:
         cluster.start(environment=older if are_nodes_older else None)
         await asyncio.to_thread(cluster.wait_ready)
         try:
             async with connect(cluster.endpoints) as client:
-                old = await start("waits", older)
-                gid = await crash({})
-                await until(is_ownerless)
-                old.kill()
-                new = await start("waits", {})
-                assert Outcome.ROLLED_BACK == await until_ended(client, gid)
-                assert Outcome.ROLLED_BACK == await until_ended(client, await crash(older))
-
-                assert [b"cancelled [1, 2]\n"] * 2 == [await new.stdout.readline() for _ in range(2)]
-                assert 10 == await stock_of(url)
-                if are_nodes_older:
-                    with pytest.raises(BadRequest, match="an idempotency key cannot be used until"):
-                        async with Coordinator(client, service="shop") as coordinator, coordinator.begin(idempotency_key="7"):
-                            pass
+                for survivor, victim in (older, {}), ({}, older):
+                    waiting = await start("waits", survivor)
+                    assert Outcome.ROLLED_BACK == await until_ended(client, await crash(victim))
+                    assert b"cancelled [1, 2]\n" == await waiting.stdout.readline()
+                    assert 10 == await stock_of(url)
+                    waiting.kill()
         finally:
             for process in processes:
                 if process.returncode is None:

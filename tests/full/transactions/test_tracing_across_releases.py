@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from quorate.cluster.local import LocalCluster
-from tests.support.older_release import RELEASE_0_3, install_older_release
+from tests.support.older_release import install_older_release
 
 PROGRAM = """
 import asyncio, os, sys
@@ -52,8 +52,8 @@ asyncio.run(main())
 
 
 @pytest.mark.parametrize("is_node_older", [False, True])
-def test_the_stored_context_reaches_other_processes_and_harms_no_older_one(tmp_path: Path, is_node_older: bool) -> None:
-    older = install_older_release(tmp_path / "older", RELEASE_0_3)
+def test_the_stored_context_reaches_other_processes_of_both_releases(tmp_path: Path, is_node_older: bool) -> None:
+    older = install_older_release(tmp_path / "older")
     (tmp_path / "shop.py").write_text(PROGRAM)
 
     def trace_of(role: str, **release: str) -> int:
@@ -65,5 +65,4 @@ def test_the_stored_context_reaches_other_processes_and_harms_no_older_one(tmp_p
         cluster.wait_ready()
 
         assert 0 != (began := trace_of("die")) == trace_of("compensate")
-        assert 0 == trace_of("billing", **older)
-        assert (not is_node_older) == (began == trace_of("shipping"))
+        assert began == trace_of("billing", **older) == trace_of("shipping")

@@ -13,7 +13,6 @@ from quorate.cli.dispatch import ROOT_SWITCHES
 from quorate.cli.exits import run_and_report
 from quorate.cli.global_options import addressed
 from quorate.cli.invocation import Invocation
-from quorate.cli.primitives import backend_urls
 from quorate.cluster.client import probe
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.local.directory import Directory, NodeRecord
@@ -57,13 +56,14 @@ def is_honoured_or_refused(name, option, patch, capsys):
     invocation, words = Invocation(connect=trap, environment={"QUORATE_ENDPOINTS": "other.invalid:1", "BANK": DATABASE}), [option, CHOSEN]
     patch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(b"secret words\n")))
     patch.setattr(Directory, "read", lambda directory: trap(directory.path))
+    patch.setattr("quorate.cluster.overview.polling.call", trap)
     patch.setattr(probe, "call", trap)
     patch.setattr(RemoteCluster, "__init__", trap)
     patch.setattr(Compose, "__init__", lambda _: trap(CHOSEN))
     if option == "--compose":
         words = [option]
     elif option == "--backend":
-        patch.setattr(backend_urls, "parse_url", trap)
+        patch.setattr("quorate.cli.primitives.backend_selection.parse_url", trap)
     elif option == "--group":
         invocation.connect = connect_to_trap
         if name in GROUP_AS_ARGUMENT:

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from quorate.cluster.wire.rpc import pack
+from quorate.cluster.wire.dispatch import pack
 from tests.support.cluster.secured_cluster import PASSWORD, add_shop, cluster, done, strangers, terminal, tool
 from tests.support.waiting import wait_until
 

@@ -3,7 +3,6 @@
 from random import Random
 
 from quorate.cluster.etcd.messages import Message
-from quorate.cluster.etcd.transport.encoding import is_repeated
 
 _SPLICES = (b"\0", b"\xff", b"\x80" * 9, b"\x7f\xff\xff\xff", b"{", b"}", b"[", b'"', b"\\", b",", b"null", b"1e999", b"\\ud800", b"\r\n")
 
@@ -16,8 +15,8 @@ def _arguments(random: Random, descriptor, depth_left: int) -> dict[str, object]
     arguments = {}
     for field in descriptor.fields:
         if depth_left and random.random() < 0.6:
-            values = [_value(random, field, depth_left) for _ in range(random.randrange(4) if is_repeated(field) else 1)]
-            arguments[field.name] = values if is_repeated(field) else values[0]
+            values = [_value(random, field, depth_left) for _ in range(random.randrange(4) if field.is_repeated else 1)]
+            arguments[field.name] = values if field.is_repeated else values[0]
     return arguments
 
 

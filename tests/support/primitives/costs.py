@@ -9,7 +9,8 @@ import msgpack
 
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv_api.codes import LEASE_CHECKPOINT
-from quorate.cluster.wire.rpc import RESPONSE, ServerConnection
+from quorate.cluster.wire.dispatch import RESPONSE
+from quorate.cluster.wire.rpc import ServerConnection
 from quorate.primitives.backends.memory import MemoryStore, MemoryWatch
 
 CROWDS = 100, 1_000

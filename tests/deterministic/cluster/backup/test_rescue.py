@@ -8,8 +8,9 @@ from random import Random
 
 import pytest
 
+from quorate.cluster.backup.copies import Source
 from quorate.cluster.backup.merging import UnrelatedBackups
-from quorate.cluster.backup.rescue import Source, rescue
+from quorate.cluster.backup.rescue import rescue
 from quorate.cluster.backup.restoring import restore
 from quorate.cluster.kv_api import commands
 from quorate.cluster.node.services import make_machine

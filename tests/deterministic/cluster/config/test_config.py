@@ -100,6 +100,7 @@ def test_a_node_needs_no_file(monkeypatch: pytest.MonkeyPatch) -> None:
         ({"log": {"colour": 1}}, ["log.colour: no such setting", "segment_mib, snapshot_mib, keep_mib"]),
         ({"members": {"n3": {"colour": 1}}}, ["members.n3.colour: no such setting", "number, peer, client"]),
         ({"members": {"join": True}}, ["members.join: join is a top-level setting", "precede the first [section]"]),
+        ({"log": {"routes": '{"n1": "n1:7001"}'}}, ["log.routes: no such setting"]),
         ({"log": {"insecure": True}}, ["log.insecure: insecure is a top-level setting"]),
         ({"peer": {"port": 1}}, ["peer.port: no such setting", "listen, advertise"]),
         ({"log": {"snapshot_mib": "much"}}, ["log.snapshot_mib", "integer", "'much'"]),

@@ -101,7 +101,6 @@ def test_an_alert_is_an_alarm_with_the_same_runbook(alert):
 @pytest.mark.parametrize(
     ("detail", "runbook"),
     [
-        ("default: 5000 entries behind", Runbook.BEHIND),
         ("default: waiting to be promoted to a voter", Runbook.BEHIND),
         ("the log failed: no space", Runbook.NODE_DOWN),
     ],

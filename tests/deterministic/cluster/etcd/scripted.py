@@ -132,7 +132,7 @@ class ScriptedNode(Served, HostingNode):
         if not new:
             await self.do(commands.empty_revision())
         self.budgets = Budgets(self.world.replica.scheduler)
-        self.api = EtcdApi(self, "default", "127.0.0.1:1", 5.0, {})
+        self.api = EtcdApi(self, "default", "127.0.0.1:1", 5.0)
         self.api._usable_group()._client = self.leader
         return self
 

@@ -9,7 +9,8 @@ from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv_api.commands import Operation, encode
 from quorate.cluster.kv_api.decoding import decode_batch
 from quorate.cluster.kv_api.results import WatchBatch
-from quorate.cluster.wire.rpc import WRITE_HIGH_WATER, ServerConnection
+from quorate.cluster.wire.rpc import ServerConnection
+from quorate.cluster.wire.stream import WRITE_HIGH_WATER
 from quorate.errors import QuorateError, from_wire
 from quorate.protocols.core import Entry, Kind, ReadReady, Reason, RequestRefused
 from tests.support.cluster.node.world import World

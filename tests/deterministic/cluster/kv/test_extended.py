@@ -14,12 +14,12 @@ from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv.permissions import required_permissions
 from quorate.cluster.kv_api import codes, commands, limits
 from quorate.cluster.kv_api.commands import Operation, encode
-from quorate.cluster.kv_api.decoding import decode_range, decode_selection, decode_transaction, error_of
+from quorate.cluster.kv_api.decoding import decode_range, decode_transaction, error_of
 from quorate.cluster.kv_api.limits import SCANNED_KEYS_MAX, SORTED_BYTES_PER_KEY, TXN_DEPTH_MAX, TXN_OPERATIONS_MAX, VALUE_BYTES_MAX
 from quorate.cluster.kv_api.results import KeyLocked, TxnResult
 from quorate.cluster.replica.group_machine import UnknownCommands
+from quorate.cluster.wire.dispatch import CLIENT_FRAME_MAX
 from quorate.cluster.wire.permissions import Permission, Verb
-from quorate.cluster.wire.rpc import CLIENT_FRAME_MAX
 from quorate.errors import BadRequest, TooLarge
 from tests.contracts.machine import entry, image
 from tests.deterministic.cluster.kv.keyvalues import World
@@ -205,13 +205,6 @@ def test_only_a_transaction_that_needs_it_is_sent_as_an_extended_one() -> None:
     for step in *new, txn.put("k", "", keep_value=True), txn.put("k", "", must_exist=True):
         assert codes.EXTENDED_TXN == commands.transaction([], [step])[0] == commands.transaction([], plain, [step])[0]
     assert codes.EXTENDED_TXN == commands.transaction([txn.absent("a", end="")], plain)[0]
-
-
-def test_a_selection_that_an_older_node_does_not_know_gets_an_error_that_says_so() -> None:
-    older = codes.refusal(codes.BAD_REQUEST, "not a query: unknown operation, or the wrong number or types of arguments")
-
-    with pytest.raises(BadRequest, match="runs an older release"):
-        decode_selection(older)
 
 
 # The quota and permissions

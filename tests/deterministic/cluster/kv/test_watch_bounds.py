@@ -174,7 +174,7 @@ def test_no_order_of_small_steps_loses_or_repeats_an_event(world, monkeypatch, s
                 client.room = rng.choice((1, 5, 100))
                 client.resume()
             case 6 if client.watchers:
-                rng.choice((client.cancel, client.request_progress))(rng.choice(list(client.watchers.values())))
+                rng.choice((client.cancel, client.refresh))(rng.choice(list(client.watchers.values())))
             case 7:
                 world.hub.report_progress()
             case _:

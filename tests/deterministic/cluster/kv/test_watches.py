@@ -170,7 +170,8 @@ def test_progress_tells_an_idle_watch_where_to_resume(world: World) -> None:
     world.settle()
     assert client.batches == []
 
-    client.request_progress(watcher)
+    watcher.reported = -1
+    client.refresh(watcher)
     world.settle()
     assert client.batches == [WatchBatch(10, ())]
 
@@ -178,7 +179,8 @@ def test_progress_tells_an_idle_watch_where_to_resume(world: World) -> None:
 def test_a_lagging_watch_reports_progress_after_catching_up(world: World) -> None:
     world.puts(3 * WATCH_SCAN_MAX)
     client, watcher = world.watch(commands.single(b"quiet"), from_revision=1)
-    client.request_progress(watcher)
+    watcher.reported = -1
+    client.refresh(watcher)
 
     assert world.step()
     assert client.batches == []
@@ -194,7 +196,8 @@ def test_a_cancelled_watch_is_silent_and_forgotten(world: World) -> None:
     for sink, one in ((client, watcher), (blocked, other)):
         sink.cancel(one)
         sink.resume()
-        sink.request_progress(one)
+        one.reported = -1
+        sink.refresh(one)
     world.puts(1)
     world.settle()
 

@@ -1,6 +1,5 @@
 """Watches over connections: in order and once, at each client's own pace."""
 
-import asyncio
 import gc
 from pathlib import Path
 from weakref import ref
@@ -221,19 +220,6 @@ async def test_a_connection_that_closes_before_its_watch_begins_leaves_nothing(s
     await served.barrier()
 
     assert 0 == len(watching.hub)
-
-
-async def test_progress_is_reported_on_request(served: Served, watching: GroupWatches) -> None:
-    client = Client()
-    watching.watch(client.connection, 1, 7, commands.encode(commands.watch(b"other", b"other\0", from_revision=1)))
-    await served.do(*puts(3))
-    watching.progress(client.connection, 2, 7)
-    await asyncio.sleep(0)
-    client.take()
-
-    assert [(7, 3, ())] == [(id, batch.revision, batch.events) for id, batch in client.batches if batch.revision == 3][-1:]
-    with pytest.raises(BadRequest, match="watch 8 does not exist"):
-        watching.progress(client.connection, 3, 8)
 
 
 @pytest.mark.parametrize("request_bytes", [b"", b"\xc1", b"\x90", b"\x93\xc4\x00\xc4\x00\x01", b"\x94\xc4\x00\xc4\x00\xa1x\xc3"])

@@ -12,8 +12,11 @@ from quorate.cluster.replica.applying import Applier
 from quorate.cluster.replica.reading import Read
 from quorate.cluster.scheduler import READS_MAX, Scheduler
 from quorate.cluster.wire.budgets import MIB, PROGRESS_S, Budgets
+from quorate.cluster.wire.dispatch import pack
+from quorate.cluster.wire.methods import Method
 from quorate.cluster.wire.paced import CHUNK_BYTES, FLUSHES_MAX, READ_AHEAD_BYTES
-from quorate.cluster.wire.rpc import Method, ServerConnection, StreamFlusher, pack
+from quorate.cluster.wire.rpc import ServerConnection
+from quorate.cluster.wire.stream import StreamFlusher
 from quorate.protocols.core import Configuration
 from quorate.protocols.core.machine import ExtendedMachine, MachineHooks
 from quorate.protocols.shared.sessions import Sessions

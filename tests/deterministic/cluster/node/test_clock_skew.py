@@ -7,7 +7,6 @@ import pytest
 from quorate.cluster.alarms import AlarmKind
 from quorate.cluster.config.settings import TimingConfig
 from quorate.cluster.peers import clocks
-from quorate.cluster.peers.hello import PROTOCOL_VERSION
 from quorate.testkit.engine_simulator.world.policy import Rule
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
@@ -59,12 +58,3 @@ def test_a_late_answer_raises_the_alarm_only_if_delays_are_assumed_to_be_symmetr
     cluster.run_for(SECOND)
 
     assert is_ablated == (AlarmKind.CLOCK_SKEW in raised)
-
-
-def test_a_peer_with_an_older_protocol_is_not_asked(cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(clocks, "CLOCK_PROTOCOL_VERSION", PROTOCOL_VERSION + 1)
-    asked = []
-    cluster.hosts["n3"].node.opened.network.on_clock = lambda peer, times: asked.append(peer)
-    cluster.run_for(ROUND_NS)
-
-    assert [] == asked

@@ -13,7 +13,7 @@ from quorate.cluster.client.replicas import ReplicaReport, check_replicas, rebui
 from quorate.cluster.config.settings import AccessConfig, ReplicasConfig
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv_api import commands, decoding
-from quorate.cluster.node.divergence import calls, checks
+from quorate.cluster.node.divergence import checks
 from quorate.cluster.node.divergence.comparison import Comparison
 from quorate.cluster.node.divergence.quarantine import Quarantine
 from quorate.cluster.replica.replica import Replica
@@ -263,13 +263,11 @@ def test_one_wrong_hash_stops_nothing(world: World, monkeypatch: pytest.MonkeyPa
     assert ("equal", set()) == (world.check().result, world.alarmed())
 
 
-@pytest.mark.parametrize("reason", ["does not declare", "hashes its state as", "older release"])
+@pytest.mark.parametrize("reason", ["does not declare", "hashes its state as"])
 def test_states_that_cannot_be_compared_raise_no_alarm(world: World, reason: str, monkeypatch: pytest.MonkeyPatch) -> None:
     world.corrupt(world.follower)
     if reason == "does not declare":
         monkeypatch.delattr(KeyValueMachine, "state_hash_version")
-    elif reason == "older release":
-        monkeypatch.setattr(calls, "FIRST_PROTOCOL", 1_000)
     else:
         world.replica(world.follower).machine.state_hash_version += 1
     report = world.check()

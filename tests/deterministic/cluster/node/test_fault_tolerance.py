@@ -26,7 +26,6 @@ from tests.support.seeds import first_in_gate
 STALLED = {"alarms": (NodeAlarm("disk_stalled"),)}
 BEHIND = {"group": {"caught_up": False, "applied": 1}}
 UNELECTABLE = {"group": {"priority": 0}}
-OLDER = {"peers": (), "data_bytes": None}
 LOW = {"is_low_on_disk": True}
 SMALL = {"quota_bytes": 50}
 
@@ -51,8 +50,7 @@ def statuses(voters: str, faults: dict) -> dict[str, NodeStatus]:
     ("voters", "faults", "left", "words"),
     [
         ("abc", {"b": cut("c")}, 0, "not all voters can reach each other"),
-        ("abc", {"b": OLDER, "c": cut("b")}, 0, "not all voters can reach each other"),
-        ("abc", {"b": OLDER, "c": OLDER}, 1, "assumes working links between b, c"),
+        ("abc", {"c": cut("b")}, 0, "not all voters can reach each other"),
         ("abc", {"a": cut("c")}, 0, "c is responding, but has no contact"),
         ("abc", {"a": cut("b", "c")}, -1, "too few"),
         ("abc", {"b": cut("x"), "x": cut("b")}, 1, "Not a member: x"),
@@ -96,8 +94,7 @@ ADD = AddLearner(Member("x", 9, "disk", voter=False, promote=True))
     [
         ("abc", {"x": SMALL}, ADD, "quota of x"),
         ("abc", {"x": SMALL}, PromoteLearner("x"), "quota of x"),
-        ("a", {"a": OLDER, "x": SMALL}, ADD, "quota of x"),
-        ("abc", {"a": OLDER, "x": {"quota_bytes": 60}}, ADD, ""),  # The history does not count.
+        ("abc", {"x": {"quota_bytes": 60}}, ADD, ""),  # The history does not count.
         ("abc", {"x": {"quota_bytes": 0}}, ADD, ""),
         ("a", {"a": SMALL, "x": SMALL}, ADD, ""),  # A full cluster can still replace a machine.
         ("abc", {"c": None, "x": None}, ADD, ""),

@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from quorate.cluster.node.monitoring.status import group_status
-from quorate.cluster.wire.rpc import pack
+from quorate.cluster.wire.dispatch import pack
 from quorate.protocols.core import Progress
 from tests.support.cluster.node.world import World
 

@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from quorate.cluster.node.process.main import STOP_WITHIN_S
+from quorate.cluster.wire.methods import Method
 from quorate.cluster.wire.permissions import ANYBODY
-from quorate.cluster.wire.rpc import Method
 from quorate.errors import Uncertain
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import quiet_cluster

@@ -70,7 +70,7 @@ def test_concurrent_writes_share_frames_and_log_entries_and_get_revisions_in_ord
 @pytest.mark.full(keep=1)
 @pytest.mark.parametrize(
     ("reported", "options"),
-    [({"protocol": 8}, {}), ({"upgrade_finished": False}, {}), ({}, {"previous": True}), ({}, {"value": bytes(LONG_PUT_BYTES_MAX)})],
+    [({"upgrade_finished": False}, {}), ({}, {"previous": True}), ({}, {"value": bytes(LONG_PUT_BYTES_MAX)})],
 )
 def test_only_small_plain_puts_to_an_upgraded_node_make_a_batch_long(reported, options, monkeypatch):
     monkeypatch.setattr(status, "status_of", lambda *args, status_of=status.status_of: status_of(*args) | reported)

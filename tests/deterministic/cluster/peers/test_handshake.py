@@ -3,7 +3,7 @@
 import pytest
 
 from quorate.cluster.peers.handshake import PeerIdentity
-from quorate.cluster.peers.hello import PROTOCOL_VERSION, Hello, from_row, to_row
+from quorate.cluster.peers.hello import PROTOCOL_VERSION, Hello
 from quorate.cluster.replicated_log import COMMANDS_VERSION
 from quorate.errors import BadRequest
 from quorate.protocols.core import Configuration, Member
@@ -38,7 +38,8 @@ def test_a_known_member_with_its_own_disk_is_accepted() -> None:
 @pytest.mark.parametrize(
     ("changes", "both_sides"),
     [
-        ({"protocol": 99}, ["protocol 99", f"speaks 6 to {PROTOCOL_VERSION}"]),
+        ({"protocol": 99}, ["protocol 99", f"speaks 10 to {PROTOCOL_VERSION}"]),
+        ({"protocol": 9}, ["n2 runs a release before 0.6.0", "upgrade to 0.6.0 first"]),
         ({"cluster": "other"}, ["'other'", "'demo'"]),
         ({"engine": "zab"}, ["n2 runs the engine zab", "n1 runs raft"]),
         ({"destination": "n3"}, ["n3", "but reached n1"]),
@@ -141,24 +142,16 @@ def test_a_hello_claims_only_configurations_that_name_our_disk() -> None:
 
 def test_the_highest_common_version_is_used_and_the_older_one_only_until_the_upgrade_is_finished() -> None:
     node = identity()
-    later = from_row(Hello, [*to_row(hello(protocol=PROTOCOL_VERSION + 1, oldest_protocol=PROTOCOL_VERSION)), "a later field"])
-    assert PROTOCOL_VERSION == node.welcome(later).protocol
-    assert 6 == node.welcome(hello(protocol=6, oldest_protocol=5)).protocol
-    with pytest.raises(BadRequest, match="their releases cannot run in one cluster"):
-        node.welcome(hello(protocol=5))
-
-    node.commands_version = 3
-    assert 7 == node.welcome(hello(protocol=7)).protocol
-    with pytest.raises(BadRequest, match="has finished its upgrade"):
-        node.welcome(hello(protocol=6))
+    assert PROTOCOL_VERSION == node.welcome(hello(protocol=PROTOCOL_VERSION + 1, oldest_protocol=10)).protocol
+    assert 10 == node.welcome(hello(protocol=10, oldest_protocol=6)).protocol
 
     node.commands_version = COMMANDS_VERSION
     with pytest.raises(BadRequest, match="has finished its upgrade"):
-        node.welcome(hello(protocol=7, oldest_protocol=6))
+        node.welcome(hello(protocol=10, oldest_protocol=6))
 
 
 @pytest.mark.parametrize("source", ["n2", "n4"])
-@pytest.mark.parametrize("its", [{"cluster_id": "old"}, {"cluster_id": ""}, {"protocol": 6}, {"protocol": 5}])
+@pytest.mark.parametrize("its", [{"cluster_id": "old"}, {"cluster_id": ""}, {"protocol": 10}])
 def test_no_later_configuration_lets_a_node_of_the_old_cluster_into_the_restored_one(source: str, its: dict[str, object]) -> None:
     restored = identity()
     restored.cluster_id, restored.commands_version = "new", COMMANDS_VERSION

@@ -14,8 +14,9 @@ from quorate.cluster.kv_api import commands
 from quorate.cluster.node import ports
 from quorate.cluster.node.relays.forwarding import HANDSHAKES_MAX, Relay
 from quorate.cluster.replicated_log import Consistency
+from quorate.cluster.wire.dispatch import pack
+from quorate.cluster.wire.methods import Method
 from quorate.cluster.wire.permissions import ANYBODY
-from quorate.cluster.wire.rpc import Method, pack
 from quorate.cluster.wire.splice import Splice
 from quorate.cluster.wire.tcp import connect
 from quorate.errors import BadRequest, Forbidden, QuorateError, Unavailable, Uncertain

@@ -15,7 +15,7 @@ from quorate.protocols.core import (
     Recovered,
     Send,
 )
-from quorate.protocols.raft.messages import HardState
+from quorate.protocols.shared.voting.ballots import HardState
 from tests.deterministic.cluster.replica.scripted_core import ScriptedCore
 from tests.support.clocks import VirtualClock
 from tests.support.cluster.node.world import turn_scheduler

@@ -66,7 +66,7 @@ async def test_a_failed_replica_answers_every_request_with_the_failure_reason(wo
 @pytest.mark.parametrize("event", ["receive", "unreachable", "propose", "tick", "due"])
 async def test_a_core_or_machine_that_breaks_its_rules_stops_the_replica_at_once(world: World, answers: Answers, event: str) -> None:
     """Continuing after half of a turn's effects could make the replica diverge or break a promise."""
-    from quorate.protocols.raft.messages import HardState
+    from quorate.protocols.shared.voting.ballots import HardState
 
     world.core.broken = AssertionError("two leaders of one term")
     match event:

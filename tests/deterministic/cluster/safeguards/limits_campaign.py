@@ -100,7 +100,7 @@ class LimitsCampaign(UsersCampaign):
         return {
             "sessions": lambda: ("propose", DEFAULT_GROUP, sessions.open_session(self.rng.randbytes(sessions.NONCE_BYTES), TTL_MS)),
             "leases": lambda: ("propose", DEFAULT_GROUP, sessions.plain(commands.encode(commands.lease_grant(TTL_MS)))),
-            "watches": lambda: ("watch", DEFAULT_GROUP, self.rng.getrandbits(30), commands.encode(commands.watch(b"", b""))),
+            "watches": lambda: ("watch", DEFAULT_GROUP, self.rng.getrandbits(30), commands.encode(commands.watch(b"", b"")), True),
         }
 
     async def _take(self, kind, node):

@@ -106,7 +106,9 @@ class RandomRequests:
 
     def _watch(self, user, group):
         bounds = random_range(self._rng)
-        return Request("watch", ("watch", group, self.number, commands.encode(commands.watch(*bounds))), of_range("read", group, *bounds))
+        return Request(
+            "watch", ("watch", group, self.number, commands.encode(commands.watch(*bounds)), True), of_range("read", group, *bounds)
+        )
 
     def _lease(self, user, group):
         kind = self._rng.choice(("grant", "keep_alive", "tie", "tie", "revoke"))

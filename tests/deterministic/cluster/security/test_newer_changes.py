@@ -1,11 +1,11 @@
 """The changes of users and roles that a replica or a client of the previous release does not know."""
 
 import pytest
-from msgpack import packb, unpackb
+from msgpack import packb
 
 from quorate.cluster.replica.group_machine import GroupMachine
 from quorate.cluster.security.access.accounts import Accounts
-from quorate.cluster.security.access.changes import ALL_VERBS, Change
+from quorate.cluster.security.access.changes import Change
 from quorate.cluster.wire.stored_messages import StoredMessage
 from quorate.errors import BadRequest
 from quorate.protocols.shared.sessions import plain
@@ -31,11 +31,3 @@ def test_a_leader_names_the_unfinished_upgrade():
 
     with pytest.raises(BadRequest, match="quorate upgrade finish"):
         machine.check(plain(packb((Change.UNASSIGN_ROLE, "shop", "app"))))
-
-
-def test_an_older_client_gets_only_the_verbs_that_it_can_decode():
-    accounts = Accounts()
-    accounts.version = accounts.newest_version
-    accounts.apply(entry(1, packb((Change.ALLOW, "app", [COMPACT]))))
-
-    assert [[], [COMPACT]] == [unpackb(accounts.query(query))[1]["app"] for query in (b"", ALL_VERBS)]

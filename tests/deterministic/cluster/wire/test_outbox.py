@@ -1,6 +1,7 @@
 """A failure of one connection does not affect the others that are flushed with it."""
 
-from quorate.cluster.wire.rpc import ServerConnection, StreamFlusher
+from quorate.cluster.wire.rpc import ServerConnection
+from quorate.cluster.wire.stream import StreamFlusher
 from tests.deterministic.cluster.kv.serving import Wire
 
 

@@ -6,7 +6,9 @@ import msgpack
 import pytest
 from hypothesis import HealthCheck, example, given, settings, strategies as st
 
-from quorate.cluster.wire.rpc import Method, ServerConnection, pack
+from quorate.cluster.wire.dispatch import pack
+from quorate.cluster.wire.methods import Method
+from quorate.cluster.wire.rpc import ServerConnection
 from quorate.errors import BadRequest, NotLeader, Uncertain, from_wire, to_wire
 from tests.support.cluster.wire.server import Server
 

@@ -4,7 +4,10 @@ import tracemalloc
 
 import pytest
 
-from quorate.cluster.wire.rpc import UNEXPECTED_TLS, Method, ServerConnection, pack
+from quorate.cluster.wire.dispatch import pack
+from quorate.cluster.wire.methods import Method
+from quorate.cluster.wire.rpc import ServerConnection
+from quorate.cluster.wire.stream import UNEXPECTED_TLS
 from tests.deterministic.cluster.kv.serving import Wire
 
 

@@ -6,8 +6,8 @@ from random import Random
 
 import pytest
 
-from quorate.cluster.wire.rpc import Stream, pack
-from quorate.cluster.wire.stream import BYTES_PER_S_MIN
+from quorate.cluster.wire.dispatch import pack
+from quorate.cluster.wire.stream import BYTES_PER_S_MIN, Stream
 from quorate.testkit.engine_simulator.world.schedule import Schedule
 from quorate.testkit.node_simulator.loop import SimulatedLoop
 

@@ -1,4 +1,4 @@
-"""A queue that release 29d1e7e has stored is delivered whole and in order, and that release's workers can read what this one writes.
+"""A queue that release 29d1e7e has stored is delivered whole and in order.
 
 The fixture holds that release's keys, oldest first, after 36 puts: jobs 0 to 27 are done, 28 is running, and 29 was requeued.
 """
@@ -11,9 +11,8 @@ from pathlib import Path
 import pytest
 
 from quorate import InMemoryBackend, ManualClock, Queue
-from quorate.cluster.kv_api.commands import delete, put
+from quorate.cluster.kv_api.commands import put
 from quorate.primitives.coordination.queue import CLAIM, SEGMENT
-from quorate.primitives.coordination.queue.repair import REPAIRED_MAX
 from tests.support.clocks import spin
 from tests.support.primitives.jobs import fail, take_all
 
@@ -79,17 +78,3 @@ async def test_a_job_that_an_older_worker_holds_is_skipped_until_it_is_free() ->
     assert [(b"2", 1)] == await take_all(queue)
     await memory.store.delete(claim)
     assert [(b"1", 1)] == await take_all(queue)
-
-
-async def test_the_index_stays_bounded_while_only_older_workers_do_the_jobs() -> None:
-    memory = InMemoryBackend()
-    queue = Queue("mail", on=memory)
-    for _ in range(20):
-        await asyncio.gather(*(queue.put("1") for _ in range(50)))
-        await memory.store.transaction(
-            [], [each for key in await job_keys(memory) for each in (delete(key), put(PREFIX + b"count/done", ""))]
-        )
-
-    assert (await memory.store.range(prefix=PREFIX)).total < 2 * REPAIRED_MAX
-    await queue.put("2")
-    assert [(b"2", 1)] == await take_all(queue)

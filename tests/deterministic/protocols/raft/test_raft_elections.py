@@ -3,8 +3,10 @@
 import pytest
 
 from quorate.protocols.raft import HardState, RaftOptions
-from quorate.protocols.raft.messages import Append, Heartbeat, PreVote, PreVoteReply, Vote, VoteReply
-from quorate.protocols.raft.roles import Follower, PreCandidate
+from quorate.protocols.raft.messages import Append, Heartbeat
+from quorate.protocols.raft.roles import Follower
+from quorate.protocols.shared.voting.ballots import PreVote, PreVoteReply, Vote, VoteReply
+from quorate.protocols.shared.voting.state import PreCandidate
 from tests.deterministic.protocols.raft.raft_cluster import Cluster, configuration
 from tests.deterministic.protocols.rule_ablations import fails_without
 

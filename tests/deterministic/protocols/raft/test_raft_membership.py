@@ -3,8 +3,9 @@
 from dataclasses import replace
 
 from quorate.protocols.core import AddLearner, ForcePrimary, Kind, Member, MembershipChange, PromoteLearner, Reason, RemoveMember
-from quorate.protocols.raft.messages import HeartbeatReply, TimeoutNow, Vote
+from quorate.protocols.raft.messages import HeartbeatReply, TimeoutNow
 from quorate.protocols.raft.roles import Follower
+from quorate.protocols.shared.voting.ballots import Vote
 from quorate.protocols.shared.voting.state import Leader
 from tests.deterministic.protocols.raft.raft_cluster import Cluster, configuration
 from tests.deterministic.protocols.rule_ablations import fails_without

@@ -2,8 +2,8 @@
 
 from quorate.protocols.core import Message, NodeId
 from quorate.protocols.raft import RaftOptions
-from quorate.protocols.raft.messages import PreVoteReply, Vote
 from quorate.protocols.raft.roles import Follower
+from quorate.protocols.shared.voting.ballots import PreVoteReply, Vote
 from tests.deterministic.protocols.raft.raft_cluster import NEVER, Cluster
 from tests.deterministic.protocols.rule_ablations import fails_without
 

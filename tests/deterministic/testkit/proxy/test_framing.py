@@ -6,8 +6,9 @@ import msgpack
 import pytest
 
 from quorate.cluster.wire.codec import encode, schema_of
-from quorate.cluster.wire.rpc import PEER_FRAME_MAX
-from quorate.protocols.raft.messages import Append, Heartbeat, HeartbeatReply, Vote
+from quorate.cluster.wire.dispatch import PEER_FRAME_MAX
+from quorate.protocols.raft.messages import Append, Heartbeat, HeartbeatReply
+from quorate.protocols.shared.voting.ballots import Vote
 from quorate.testkit.proxy.framing import MESSAGES, ClientFramer, FramingError, PeerFramer, RawFramer, describe
 from tests.support.testkit.proxy.lines import packed
 

@@ -6,7 +6,8 @@ from itertools import pairwise
 import msgpack
 import pytest
 
-from quorate.protocols.raft.messages import Append, Heartbeat, Vote
+from quorate.protocols.raft.messages import Append, Heartbeat
+from quorate.protocols.shared.voting.ballots import Vote
 from quorate.testkit.engine_simulator.world.policy import Jitter, Rule, decide, link_key
 from quorate.testkit.proxy import pipe as pipes
 from quorate.testkit.proxy.fault import Fault, Mode, Slicer

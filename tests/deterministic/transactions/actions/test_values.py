@@ -23,8 +23,11 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, MappedAsDataclass, mapped_co
 from werkzeug.datastructures import CombinedMultiDict, ImmutableMultiDict, MultiDict
 
 from quorate.errors import BadRequest
+from quorate.transactions import Outcome
+from quorate.transactions.application.actions import values
 from quorate.transactions.application.actions.values import TYPED, pack_arguments, pack_value, unpack_value
 from quorate.transactions.application.sagas.values import encode
+from quorate.transactions.model.sagas.records import RunState
 
 Colour = Enum("Colour", {"RED": object()})
 Level = IntEnum("Level", ["LOW", "HIGH"])
@@ -323,3 +326,21 @@ def test_an_oversized_value_is_refused_before_it_is_encoded(wrap, store) -> None
     with pytest.raises(BadRequest, match="must be at most 65536 bytes"):
         store(wrap([object(), *range(70_000)]))
     store(wrap(list(range(100))))
+
+
+@pytest.mark.parametrize(
+    ("value", "module"), [(Outcome.COMMITTED, "quorate.transactions.errors"), (RunState.STUCK, "quorate.transactions.sagas.records")]
+)
+def test_a_class_of_quorate_is_found_under_the_module_that_0_6_0_stored(
+    value: object, module: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as released:
+        released.setattr(values, "_reference", lambda cls: (module, cls.__qualname__, False))
+        stored = pack_value(value)
+
+    assert module.encode() in stored
+    assert value is unpack_value(stored)
+
+
+def test_a_public_class_of_quorate_is_stored_under_its_public_name() -> None:
+    assert b"quorate.transactions.model" not in pack_value(Outcome.COMMITTED)

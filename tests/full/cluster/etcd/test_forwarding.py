@@ -1,4 +1,4 @@
-"""Followers forward calls without the members' client addresses. Only a leader of the previous release needs `services.etcd.routes`."""
+"""Followers forward calls without the members' client addresses."""
 
 from pathlib import Path
 
@@ -7,7 +7,7 @@ import pytest
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.local.ports import free_ports
 from tests.support.etcd.servers import Etcdctl
-from tests.support.older_release import RELEASE_0_3, install_older_release
+from tests.support.older_release import install_older_release
 from tests.support.waiting import wait_until
 
 
@@ -37,11 +37,10 @@ def test_every_node_takes_writes_although_the_advertised_client_addresses_are_un
         check_every_node(cluster)
 
 
-def test_nodes_of_this_release_and_the_previous_one_forward_to_each_other_through_their_routes(tmp_path: Path) -> None:
+def test_nodes_of_this_release_and_the_previous_one_forward_to_each_other(tmp_path: Path) -> None:
     with LocalCluster.create(tmp_path / "cluster", etcd=True) as cluster:
         hide_client_ports(cluster, tmp_path)
-        cluster.configure_all({"services": {"etcd": {"routes": {name: cluster.client_address(name) for name in cluster.names}}}})
-        cluster.start(environment=install_older_release(tmp_path / "older", RELEASE_0_3))
+        cluster.start(environment=install_older_release(tmp_path / "older"))
         cluster.wait_ready()
         upgraded = min(set(cluster.names) - {cluster.wait_leader()})
         cluster.stop(upgraded)

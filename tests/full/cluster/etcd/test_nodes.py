@@ -1,6 +1,7 @@
 """The etcd port of real nodes, through grpcio: failovers, followers, both APIs, upgrades and restored clusters."""
 
 import asyncio
+import os
 import subprocess
 import sys
 from collections import Counter
@@ -130,11 +131,12 @@ def test_the_port_waits_for_the_end_of_an_upgrade_from_release_0_2_and_then_serv
     older, quorate = install_older_release(tmp_path / "older", RELEASE_0_2), Terminal(tmp_path / "cluster")
     with LocalCluster.create(tmp_path / "cluster") as cluster:
         cluster.start(environment=older)
-        wait_until(lambda: not quorate("put", "old", "value").code, "the older release serves", patience_s=90)
+        put = [sys.executable, "-P", "-m", "quorate.cli.main", "put", "old", "value", "--endpoints", cluster.endpoints, "--timeout", "90"]
+        subprocess.run(put, env=os.environ | older, check=True)
         cluster.enable_etcd()
-        for name in cluster.names:
-            cluster.restart(name)
-            cluster.wait_ready(timeout_s=PATIENCE_S)
+        cluster.stop(*cluster.names)
+        cluster.start()
+        cluster.wait_ready(timeout_s=PATIENCE_S)
 
         def get() -> httpx.Response:
             return httpx.post(f"http://{cluster.etcd_address('n1')}/v3/kv/range", json={"key": "b2xk"}, trust_env=False, timeout=PATIENCE_S)

@@ -11,22 +11,18 @@ import pytest
 
 from tests.contracts.backends import name
 from tests.support.lock_servers import redis_server, zookeeper_server
-from tests.support.older_release import LATEST_RELEASE, RELEASE_0_2, RELEASE_0_3, RELEASE_0_4, RELEASE_0_5, install_older_release
+from tests.support.older_release import install_older_release
 from tests.support.primitives import turn_taker
 from tests.support.waiting import PATIENCE_S
 
 __all__ = ["name", "redis_server", "zookeeper_server"]
 
 
-@pytest.mark.exhaustive(keep=4)
-@pytest.mark.parametrize("commit", [LATEST_RELEASE, RELEASE_0_5, RELEASE_0_4, RELEASE_0_3, RELEASE_0_2])
 @pytest.mark.parametrize("permits", [1, 3])
 @pytest.mark.parametrize("backend", ["redis", "zookeeper"])
-def test_old_and_new_clients_exclude_and_wake_each_other(
-    backend: str, permits: int, commit: str, name: str, tmp_path: Path, request
-) -> None:
+def test_old_and_new_clients_exclude_and_wake_each_other(backend: str, permits: int, name: str, tmp_path: Path, request) -> None:
     port, log = request.getfixturevalue(f"{backend}_server").port, tmp_path / "log"
-    older = install_older_release(tmp_path / "older", commit)
+    older = install_older_release(tmp_path / "older")
     words = [sys.executable, "-P", turn_taker.__file__, backend, str(port), name, str(permits), str(log)]
     with ExitStack() as started:
         programs = []

@@ -1,4 +1,4 @@
-"""Clients of this release and of release 0.2.0 share queues, barriers and latches, on nodes of either release."""
+"""Clients of this release and of the previous one share queues, barriers and latches, on nodes of either release."""
 
 import asyncio
 import os
@@ -12,7 +12,7 @@ import pytest
 from quorate import Barrier, Client, Latch, Queue, connect
 from quorate.cluster.local import LocalCluster
 from tests.contracts.backends import LONG_S
-from tests.support.older_release import RELEASE_0_2, install_older_release
+from tests.support.older_release import install_older_release
 from tests.support.primitives.jobs import fail, take_all
 from tests.support.waiting import PATIENCE_S, until
 
@@ -22,8 +22,8 @@ from quorate import Barrier, Busy, Latch, Queue, connect
 
 async def main():
     async with connect(sys.argv[1], timeout=60) as client:
-        assert not hasattr(Queue, "dead_letters"), "this is not the older release"
-        queue = Queue(sys.argv[2], on=client, ttl=300)
+        assert "quorate._renamed" in sys.modules, "this is not the older release"
+        queue = Queue(sys.argv[2], on=client, ttl=300, backoff=0.01)
 {}
 asyncio.run(main())
 """
@@ -40,7 +40,7 @@ RunOlder = Callable[[str], Awaitable[list[bytes]]]
 
 @pytest.fixture(scope="module")
 def older(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
-    return install_older_release(tmp_path_factory.mktemp("older"), RELEASE_0_2)
+    return install_older_release(tmp_path_factory.mktemp("older"))
 
 
 @pytest.fixture(scope="module", params=["older nodes", "current nodes"])

@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from quorate.cluster.local import LocalCluster
-from tests.support.older_release import LATEST_RELEASE, RELEASE_0_2, RELEASE_0_3, RELEASE_0_4, RELEASE_0_5, install_older_release
+from tests.support.older_release import install_older_release
 from tests.support.waiting import PATIENCE_S
 
 PROGRAM = """
@@ -46,11 +46,9 @@ asyncio.run(main())
 """
 
 
-@pytest.mark.exhaustive(keep=3)
-@pytest.mark.parametrize("commit", [LATEST_RELEASE, RELEASE_0_5, RELEASE_0_4, RELEASE_0_3, RELEASE_0_2])
 @pytest.mark.parametrize("has_older_nodes", [False, True])
-def test_holders_of_both_releases_exclude_each_other(tmp_path, has_older_nodes, commit):
-    older = install_older_release(tmp_path / "older", commit)
+def test_holders_of_both_releases_exclude_each_other(tmp_path, has_older_nodes):
+    older = install_older_release(tmp_path / "older")
     (marks := tmp_path / "marks").mkdir()
     with LocalCluster.create(tmp_path / "cluster") as cluster:
         cluster.start(environment=older if has_older_nodes else None)

@@ -1,4 +1,4 @@
-"""During a rolling upgrade, clients of release 0.2.0 and of this release share one limit, on the nodes of either."""
+"""During a rolling upgrade, clients of the previous release and of this one share one limit, on the nodes of either."""
 
 import asyncio
 import json
@@ -11,7 +11,7 @@ import pytest
 
 from quorate import DistributedRateLimiter, connect
 from quorate.cluster.local import LocalCluster
-from tests.support.older_release import RELEASE_0_2, install_older_release
+from tests.support.older_release import install_older_release
 from tests.support.waiting import PATIENCE_S, until
 
 MODES = ("owner", "quota", "strict")
@@ -19,9 +19,8 @@ KEYS = ("ada", "x" * 300)
 OLDER_CLIENT = f"""
 import asyncio, json, sys
 from quorate import DistributedRateLimiter, connect
-from quorate.primitives.limiting import shared
 
-assert not hasattr(shared, "Contact"), shared.__file__
+assert "quorate._renamed" in sys.modules, "this is not the older release"
 
 async def main():
     async with connect(sys.argv[1], timeout={PATIENCE_S}) as client:
@@ -35,7 +34,7 @@ asyncio.run(main())
 
 @pytest.mark.parametrize("nodes", ["older", "newer"])
 async def test_clients_of_both_releases_share_a_limit(nodes: str, tmp_path: Path) -> None:
-    older = install_older_release(tmp_path / "older", RELEASE_0_2)
+    older = install_older_release(tmp_path / "older")
     with LocalCluster.create(tmp_path / "cluster", nodes=1) as cluster:
         cluster.start(environment=older if nodes == "older" else None)
         cluster.wait_ready(timeout_s=PATIENCE_S)

@@ -1,11 +1,8 @@
 """Type checkers see the session class, the arguments of actions and the other signatures of synchronous transactions."""
 
-import re
-import subprocess
-import sys
 from pathlib import Path
 
-from tests.support.paths import ROOT
+from tests.support.type_checks import check_marked_errors
 
 PROGRAM = """
 from typing import assert_type
@@ -71,8 +68,4 @@ with coordinator.begin() as tx, bank.session() as session, shop.session() as aud
 
 
 def test_mypy_reports_exactly_the_wrong_arguments(tmp_path: Path) -> None:
-    (program := tmp_path / "program.py").write_text(PROGRAM)
-    checked = subprocess.run([sys.executable, "-m", "mypy", "--strict", program], cwd=ROOT, capture_output=True, text=True)
-
-    expected = [(str(number), line.partition("  # ")[2]) for number, line in enumerate(PROGRAM.split("\n"), 1) if "  # " in line]
-    assert expected == re.findall(r"program\.py:(\d+): error: .*\[([\w-]+)\]$", checked.stdout, re.MULTILINE), checked.stdout
+    check_marked_errors(PROGRAM, tmp_path)

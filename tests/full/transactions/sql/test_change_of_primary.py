@@ -212,7 +212,7 @@ async def keep_cancelling(pair: Pair) -> None:
 )
 async def test_the_new_primary_agrees_with_every_report(cluster: Client, tmp_path: Path, monkeypatch, kind, driver, event) -> None:
     for name in ("sql.database.FINISH_TIMEOUT_S", "sql.database.ACTION_TIMEOUT_S", "at.resource_manager.ACTION_TIMEOUT_S"):
-        monkeypatch.setattr(f"quorate.transactions.{name}", TIMEOUT_S)
+        monkeypatch.setattr(f"quorate.transactions.application.{name}", TIMEOUT_S)
     stages: dict[asyncio.Task[None], Stage] = {}
 
     async def make(step: str, *changes: Callable[[], Awaitable[object]]) -> None:

@@ -10,7 +10,8 @@ import pytest
 
 from quorate import embedded
 from quorate.clock import unix_ms
-from quorate.cluster.backup.rescue import Source, rescue, take_from_single
+from quorate.cluster.backup.copies import Source
+from quorate.cluster.backup.rescue import rescue, take_from_single
 from quorate.cluster.backup.restoring import restore_as_source
 from quorate.cluster.node.environment import Environment
 from quorate.cluster.node.node import Node

@@ -277,3 +277,13 @@ async def test_a_process_with_a_slow_event_loop_still_connects(cluster: FakeClus
         await asyncio.sleep(0)
 
     assert client is started.result()
+
+
+async def test_a_node_of_a_release_before_the_oldest_supported_one_gets_no_request(cluster: FakeCluster) -> None:
+    for node in cluster.nodes.values():
+        node.protocol = 9
+
+    with pytest.raises(Unavailable, match=r"runs a release before 0\.6\.0, .*; upgrade to 0\.6\.0 first"):
+        await cluster.finish(cluster.client().put("x", "1"))
+
+    assert [] == [each for node in cluster.nodes.values() for each in node.asked("propose")]

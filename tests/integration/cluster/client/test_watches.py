@@ -99,10 +99,7 @@ async def test_a_lagging_node_sends_no_duplicates(cluster: FakeCluster) -> None:
         assert [6] == [event.revision for event in await waiting]
 
 
-@pytest.mark.parametrize("is_older", [False, True])
-async def test_a_revision_in_several_batches_is_resumed_in_its_middle(
-    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch, is_older: bool
-) -> None:
+async def test_a_revision_in_several_batches_is_resumed_in_its_middle(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """A transaction of ten keys comes in batches of three; the connection breaks after some of them, four times."""
     monkeypatch.setattr("quorate.cluster.kv.history_search.WATCH_EVENTS_MAX", 3)
     client = await cluster.connected()
@@ -110,15 +107,13 @@ async def test_a_revision_in_several_batches_is_resumed_in_its_middle(
     write(cluster, "before", "1")
     await client.transaction([], [put(b"k%d" % number, b"v") for number in range(10)])
     write(cluster, "after", "1")
-    for node in cluster.nodes.values():
-        node.skips_events = not is_older
-    cluster.watches_break_after.extend([1, 2, 1, 3] if is_older else [1, 1, 1, 1])
+    cluster.watches_break_after.extend([1, 1, 1, 1])
     watch = client.watch(from_revision=1)
     keys = [event.key for event in await cluster.finish(take(watch, 12))]
 
     assert [b"before", *(b"k%d" % number for number in range(10)), b"after"] == keys
-    assert (8 if is_older else 5) == sum(len(node.asked("watch")) for node in cluster.nodes.values())
-    assert (30 if is_older else 12) == sum(node.sent_event_count for node in cluster.nodes.values())
+    assert 5 == sum(len(node.asked("watch")) for node in cluster.nodes.values())
+    assert 12 == sum(node.sent_event_count for node in cluster.nodes.values())
 
 
 async def test_random_disconnects_cause_no_gaps_or_duplicates(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -3,7 +3,6 @@
 from aetcd.rpc import rpc_pb2
 
 from quorate.cluster.etcd.messages import METHODS
-from quorate.cluster.etcd.transport.encoding import is_repeated
 
 THEIR_METHODS = {
     f"/{service.full_name}/{method.name}".encode(): method
@@ -15,7 +14,7 @@ NEWER_THAN_AETCD = {"HashKVResponse.hash_revision"}
 
 def shape(field) -> tuple[object, ...]:
     values = field.enum_type and {value.name: value.number for value in field.enum_type.values}
-    return field.name, field.type, is_repeated(field), field.containing_oneof is not None, values
+    return field.name, field.type, field.is_repeated, field.containing_oneof is not None, values
 
 
 def compare(ours, theirs, seen: set[str]) -> None:

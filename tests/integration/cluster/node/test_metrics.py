@@ -55,9 +55,11 @@ def test_every_log_statistic_is_exported_with_the_correct_metric_type() -> None:
     counters = Counters(sync_ns_last=5, sync_ns_sum=7, queued_bytes=10, taken_bytes=4)
     values = {name.removeprefix(f"{PREFIX}log_"): (kind, value) for name, kind, _, _, value in samples(log_readings(counters))}
 
-    # The old names are those of the fields.
-    assert {field.name for field in dataclasses.fields(Counters)} - {"sync_counts"} <= values.keys()
-    assert [("gauge", 5), ("counter", 7), ("gauge", 6)] == [values[name] for name in ("sync_ns_last", "sync_ns_sum", "queue_bytes")]
+    assert [("gauge", 5e-9), ("counter", 7e-9), ("gauge", 6)] == [
+        values[name] for name in ("last_sync_seconds", "sync_seconds", "queue_bytes")
+    ]
+    for field in {each.name for each in dataclasses.fields(Counters)} - {"sync_counts"}:
+        assert list(log_readings(Counters())) != list(log_readings(Counters(**{field: 1}))), field
 
 
 async def test_every_metric_has_help_text_one_type_and_one_label_set(tmp_path: Path) -> None:
@@ -88,6 +90,5 @@ async def test_a_node_exports_all_metrics_in_base_units(tmp_path: Path) -> None:
     assert [1, 1, 1, 1, 1] == [values[PREFIX + name] for name in ("has_leader", "keys", "leases", "watches", "sessions")]
     assert 'quorate_requests_total{kind="write"} 3.0' in text  # the session, the put and the lease
     assert 0 < values["quorate_disk_free_bytes"]
-    assert values["quorate_log_syncs_total"] == values["quorate_log_sync_duration_seconds_count"] == values["quorate_log_sync_count_total"]
+    assert values["quorate_log_syncs_total"] == values["quorate_log_sync_duration_seconds_count"]
     assert 0 < values["quorate_log_sync_seconds_total"]
-    assert values["quorate_log_sync_ns_sum_total"] == round(values["quorate_log_sync_seconds_total"] * 1e9)

@@ -13,8 +13,9 @@ from pathlib import Path
 import pytest
 
 from quorate import Client, connect
+from quorate.cluster.backup.copies import Source
 from quorate.cluster.backup.disk import take_from_disk
-from quorate.cluster.backup.rescue import Source, rescue
+from quorate.cluster.backup.rescue import rescue
 from quorate.cluster.backup.restoring import restore as restore_backup
 from quorate.cluster.node import engines
 from quorate.cluster.node.node import Node

@@ -12,11 +12,12 @@ from quorate.cluster.peers.heartbeats import ROWS_MAX, HeartbeatBatch, pack_mess
 from quorate.cluster.peers.peers import GroupTransport
 from quorate.cluster.replica.driver import Driver
 from quorate.cluster.wire.codec import decode
-from quorate.cluster.wire.rpc import StreamFlusher
+from quorate.cluster.wire.stream import StreamFlusher
 from quorate.protocols.core import Configuration, Effects, Entry, Member, Message, NodeId, Storage
 from quorate.protocols.raft import RaftOptions, raft
 from quorate.protocols.raft.engine import Raft
-from quorate.protocols.raft.messages import Append, Heartbeat, HeartbeatReply, Vote
+from quorate.protocols.raft.messages import Append, Heartbeat, HeartbeatReply
+from quorate.protocols.shared.voting.ballots import Vote
 from tests.integration.cluster.peers.peer_nodes import Node, dialled, hello
 from tests.support.clocks import VirtualClock
 from tests.support.cluster.node.world import NoDisk, turn_scheduler
@@ -195,8 +196,9 @@ class Group:
 
 async def led(wire: Wire) -> None:
     """n2 votes for n1 in every group, and acknowledges whatever it is sent."""
-    from quorate.protocols.raft.messages import Appended, PreVote, PreVoteReply, VoteReply
+    from quorate.protocols.raft.messages import Appended
     from quorate.protocols.shared.log import unpack
+    from quorate.protocols.shared.voting.ballots import PreVote, PreVoteReply, VoteReply
 
     for group in wire.groups.values():
         group.driver.start()

@@ -122,7 +122,13 @@ async def test_a_peer_of_another_version_gets_both_versions_regardless_of_the_re
     reader, _ = await dialled(node, [0, 0, "hello", [99, "and", {"more": "fields"}]])
     answer = str(msgpack.unpackb(await reader.read()))
 
-    assert "protocol 99" in answer and f"speaks 6 to {PROTOCOL_VERSION}" in answer, answer
+    assert "protocol 99" in answer and f"speaks 10 to {PROTOCOL_VERSION}" in answer, answer
+
+
+async def test_a_peer_of_a_release_before_the_oldest_supported_one_learns_the_way_forward(nodes: dict[NodeId, Node]) -> None:
+    reader, _ = await dialled(nodes["n1"], [0, 0, "hello", [9]])
+
+    assert "runs a release before 0.6.0; upgrade to 0.6.0 first" in str(msgpack.unpackb(await reader.read()))
 
 
 async def test_a_connection_that_sends_nothing_is_closed(nodes: dict[NodeId, Node]) -> None:

@@ -42,7 +42,7 @@ def read(operation):
 
 
 def watch(start, end):
-    return "watch", "default", 1, c.encode(c.watch(start, end))
+    return "watch", "default", 1, c.encode(c.watch(start, end)), True
 
 
 TABLE = [
@@ -63,7 +63,6 @@ TABLE = [
     (USERS, ("locks_unsubscribe", 1)),
     (USERS, ("unwatch", "default", 1)),
     (USERS, ("watch_share", "default")),
-    (USERS, ("watch_progress", "default", 1)),
     (USERS, ("topics_leave", 1)),
     *((OPERATOR, (method,)) for method in ("status", "security", "access_refused", "backup_piece", "fault_status", "finish_upgrade")),
     (OPERATOR, ("fault_effects", "")),
@@ -89,7 +88,6 @@ TABLE = [
     (PARTICIPANT, ("transactions_alive", "w")),
     (PARTICIPANT, ("transactions_heartbeat", "w")),
     (PARTICIPANT, ("transactions_claim", "w", b"\x80", False)),
-    (PARTICIPANT, ("transactions_horizon",)),
     (PARTICIPANT, ("transactions_horizon_except_runs", 0)),
     (PARTICIPANT, ("transactions_failed", "", "", "")),
     (PARTICIPANT, ("transactions_unfinished", "", 1)),

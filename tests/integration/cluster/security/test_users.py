@@ -235,7 +235,7 @@ async def test_revoking_the_lease_of_another_user_needs_all_keys_that_it_could_g
     [
         ("node.rpc.log_permissions.SESSIONS", lambda number: ("propose", "default", sessions.open_session(bytes([number]) * 16, 60_000))),
         ("kv.permissions.LEASES", lambda _: ("propose", "default", sessions.plain(commands.encode(commands.lease_grant(60_000))))),
-        ("kv.watches.WATCHES", lambda number: ("watch", "default", number, commands.encode(commands.watch(b"app/a", b"app/b")))),
+        ("kv.watches.WATCHES", lambda number: ("watch", "default", number, commands.encode(commands.watch(b"app/a", b"app/b")), True)),
     ],
     ids=["sessions", "leases", "watches"],
 )

@@ -10,7 +10,8 @@ from collections.abc import AsyncIterator
 import msgpack
 import pytest
 
-from quorate.cluster.wire.rpc import CLIENT_FRAME_MAX, IN_FLIGHT_MAX, WRITE_HIGH_WATER, Stream
+from quorate.cluster.wire.dispatch import CLIENT_FRAME_MAX, IN_FLIGHT_MAX
+from quorate.cluster.wire.stream import WRITE_HIGH_WATER, Stream
 from quorate.errors import BadRequest, Overloaded, TooLarge, from_wire
 from tests.support.cluster.wire.server import Server, connected
 from tests.support.waiting import until

@@ -103,15 +103,6 @@ def test_a_partition_of_many_links_is_described_by_its_sides():
     assert "cut on a>c, a>d, b>c, b>d, c>a" == text([*there, "c>a"])
 
 
-async def test_a_proxy_without_a_history_still_reports_its_active_faults(api, timing, monkeypatch):
-    get = active_faults._get
-    monkeypatch.setattr(active_faults, "_get", lambda address, path: get(address, path.replace("history", "unknown")))
-    await api.put("one", {"links": ["n1>n2"], "cut": True})
-    report = await query_proxy(api.control.address)
-
-    assert (1, (), ()) == (len(report.active), report.periods, report.problems)
-
-
 async def test_status_and_the_dashboard_name_the_engine_and_the_faults(api, timing, tmp_path, capsys, monkeypatch):
     config = alone(tmp_path, engine="zab", faults={"proxy": api.control.address, "admin": True, "files": True})
 

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 from quorate.clock import LoopTiming
-from quorate.cluster.wire.rpc import WRITE_HIGH_WATER
+from quorate.cluster.wire.stream import WRITE_HIGH_WATER
 from quorate.testkit.engine_simulator.world.policy import Rule
 from quorate.testkit.proxy import listener
 from quorate.testkit.proxy.api.payloads import FaultPayload

@@ -142,7 +142,7 @@ def test_the_tables_have_every_public_argument() -> None:
     wanted = {(label, name) for label, each in found.items() for name in inspect.signature(each).parameters if name != "self"}
     covered = {(label, name) for label, table in (DECLARING | RUNNING | SAGAS).items() for name in table}
 
-    assert {("Coordinator.action", "retries"), ("Database.outbox", "pause")} == wanted - covered  # `pause` is the old name of `backoff`.
+    assert {("Coordinator.action", "retries")} == wanted - covered
 
 
 def calls(tables: dict[str, dict[str, tuple]]) -> Iterator[tuple[str, dict[str, Any], str]]:

@@ -234,7 +234,7 @@ async def test_a_transaction_is_entered_once(shop: Shop) -> None:
 
 async def test_actions_deferred_by_three_phase_commit_run_inside_the_transaction(shop: Shop) -> None:
     async with shop.tx.begin(phases=3) as deal:
-        deal.defer(lambda: asyncio.sleep(0), lambda: shop.add("a", 1))
+        deal._branches.defer(lambda: asyncio.sleep(0), lambda: shop.add("a", 1))
 
     assert 11 == shop.server.values["a"]
 

@@ -95,6 +95,7 @@ async def is_blocked(other: Shop, *, by: Shop) -> bool:
             assert "main: stock 1 is locked" in refusal.message
         return tx.outcome is not Outcome.COMMITTED
 
+    other.database._resource.images.wait_s = 0
     async with by.coordinator, other.coordinator, by.coordinator.begin():
         await by.take()
         return await asyncio.create_task(write(), context=Context())

@@ -187,7 +187,7 @@ async def test_the_faults_of_a_release_are_retried_instead_of_cancelling_the_run
 
 @on(["sqlite"])
 @pytest.mark.parametrize("message", ["cannot be stored", "writes outside actions"])
-async def test_a_mistake_commits_nothing_and_its_run_holds_back_the_cleanup_of_older_releases(ledger, message):
+async def test_a_mistake_commits_nothing_and_its_run_is_exempt_from_the_cleanup(ledger, message):
     async def work(session):
         await (spend(session) if message == "cannot be stored" else ledger.execute(SPEND.text))
         return object()
@@ -196,7 +196,7 @@ async def test_a_mistake_commits_nothing_and_its_run_holds_back_the_cleanup_of_o
         assert message in (status := await stuck(run)).reason
         clock = bank.coordinator._cluster._node.replica(GROUP).machine.outcomes.clock
         clock.earliest_ms = clock.earliest_before_ms = 2**44
-        assert began_ms(status.gid) == await bank.coordinator._opened().call_leader("transactions_horizon")
+        assert {status.gid} == (await bank.coordinator._opened().cleanup_horizon())[1]
     assert 100 == await ledger.balance()
 
 

@@ -17,7 +17,8 @@ from quorate.cluster.kv.watches import Batch, Sink, Watcher, WatchHub
 from quorate.cluster.peers.hello import PROTOCOL_VERSION
 from quorate.cluster.replicated_log import Consistency
 from quorate.cluster.wire.batches import decode_batch
-from quorate.cluster.wire.rpc import ExtendedTypes, Method, ServerConnection
+from quorate.cluster.wire.methods import ExtendedTypes, Method
+from quorate.cluster.wire.rpc import ServerConnection
 from quorate.errors import LeaseNotFound, NotLeader, QuorateError, Unavailable, to_wire
 from quorate.protocols.core import Entry, Kind
 from quorate.protocols.shared.sessions import IN_SESSION, PLAIN, Sessions

@@ -4,7 +4,9 @@ import asyncio
 
 import msgpack
 
-from quorate.cluster.wire.rpc import CLIENT_FRAME_MAX, Method, ServerConnection
+from quorate.cluster.wire.dispatch import CLIENT_FRAME_MAX
+from quorate.cluster.wire.methods import Method
+from quorate.cluster.wire.rpc import ServerConnection
 from quorate.errors import NotLeader
 from tests.support.waiting import until
 

@@ -18,7 +18,7 @@ from quorate.cluster.config.loading import load
 from quorate.cluster.node.process.main import run
 from quorate.cluster.node.services import settings_of_services
 
-PRELOADED = ("cluster.config", "cluster.etcd", "cluster.kv", "cluster.node", "protocols", "transactions.coordinator", "transactions.topics")
+PRELOADED = ("cluster.config", "cluster.etcd", "cluster.kv", "cluster.node", "protocols", "transactions.node")
 ANY_NODE = {"cluster": "c", "node": "n", "data": "d", "join": True, "peer": {"listen": "127.0.0.1:1"}, "client": {"listen": "127.0.0.1:2"}}
 Config = type(load(None, ANY_NODE, settings_of_services()))  # Building this model takes longer than starting a node.
 

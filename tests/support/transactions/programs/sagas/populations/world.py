@@ -67,13 +67,15 @@ def _scaled_limits(population: Population) -> dict[str, object]:
     """Returns the sizes and times with which tens of runs behave as thousands do. The settings allow nothing as small."""
     is_flooded = any(each.flaw is Flaw.FLOODED for each in population.runs)
     return {
-        "transactions.coordinator.sagas.transitions.JOURNAL_BYTES_MAX": FLOODED_JOURNAL_BYTES if is_flooded else records.JOURNAL_BYTES_MAX,
+        "transactions.node.coordinator.sagas.transitions.JOURNAL_BYTES_MAX": FLOODED_JOURNAL_BYTES
+        if is_flooded
+        else records.JOURNAL_BYTES_MAX,
         "cluster.node.wiring.own_limit": lambda *_: QuotaLimit(population.quota_bytes, "the population"),
-        "transactions.coordinator.sagas.space.OVERDRAFT_BYTES": population.overdraft_bytes,
-        "transactions.coordinator.sagas.space.BRANCH_BYTES_MAX": VALUE_BYTES_MAX,
-        "transactions.coordinator.sagas.service.TICK_INTERVAL_MS": TICK_INTERVAL_MS,
-        "transactions.coordinator.sagas.decisions.RETENTION_MS_MIN": RETENTION_S * 1000,
-        "transactions.sagas.api.RETENTION_MS_MIN": RETENTION_S * 1000,
+        "transactions.node.coordinator.sagas.space.OVERDRAFT_BYTES": population.overdraft_bytes,
+        "transactions.node.coordinator.sagas.space.BRANCH_BYTES_MAX": VALUE_BYTES_MAX,
+        "transactions.node.saga_service.TICK_INTERVAL_MS": TICK_INTERVAL_MS,
+        "transactions.node.coordinator.sagas.decisions.RETENTION_MS_MIN": RETENTION_S * 1000,
+        "transactions.application.sagas.api.RETENTION_MS_MIN": RETENTION_S * 1000,
     }
 
 
