@@ -2,7 +2,7 @@
 
 A client address may work only outside the nodes' network, so a member is queried through a tunnel to its peer port. The member's own peer
 address is preferred to a route: through a fault proxy, the page would suffer the faults that it is meant to show. The client address is the
-last resort, and the only way to reach a release without tunnels. Each way verifies that it has reached the right node.
+last resort. Each way verifies that it has reached the right node.
 """
 
 import asyncio

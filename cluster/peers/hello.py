@@ -1,4 +1,4 @@
-"""Defines `Hello` and `Welcome`, the two messages that open a peer connection, in each protocol version that this release supports.
+"""Defines `Hello` and `Welcome`, the two messages that open a peer connection.
 
 A `Hello` offers a range of versions, and the highest common version is used. Later versions only append fields, and a reader ignores
 unknown fields.

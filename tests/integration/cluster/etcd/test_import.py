@@ -284,7 +284,7 @@ def test_a_repeated_import_renews_the_leases_of_the_first(etcd: Filler, served: 
     renewals = served.cluster["n1"].asked("keep_alive")
 
     assert {"unchanged": 1} == counts(run_import("--json"))
-    assert [*renewals, ("default", 1 << 61)] == served.cluster["n1"].asked("keep_alive")
+    assert [*renewals, ("default", 1 << 61, 0, 0, False)] == served.cluster["n1"].asked("keep_alive")
 
 
 @pytest.mark.full
