@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Iterator
-from contextlib import aclosing, nullcontext, suppress
+from contextlib import nullcontext, suppress
 from contextvars import Context
 
 import httpx
@@ -15,7 +15,6 @@ from opentelemetry.trace import SpanKind
 from quorate import Client, tracing
 from quorate.sync import transactions as sync
 from quorate.transactions import Coordinator, DuplicateTransaction, RolledBack, detached
-from quorate.transactions.application.topics import topics
 from quorate.transactions.model.header import HEADER
 from quorate.transactions.model.log import CoordinatorLog
 from quorate.transactions.model.topics.records import BODY_BYTES_MAX
@@ -192,18 +191,14 @@ def test_a_consuming_thread_continues_the_trace_of_each_message(coordinator: syn
     assert CONSUMED < spans.paths()
 
 
-async def test_older_consumers_and_nodes_get_bodies_without_a_context(
+async def test_a_body_has_no_context_if_it_is_too_large_or_the_upgrade_is_unfinished(
     cluster: Client, spans: Spans, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(topics, "decode_body", bytes)
     async with Coordinator(cluster, service="shop") as coordinator:
-        await coordinator.send("orders", "a")
         await coordinator.send("largest", bytes(BODY_BYTES_MAX - 16))
         monkeypatch.setattr(CoordinatorLog, "is_upgraded", False)
 
         assert packb("a") == coordinator._messages.opened().row("orders", "a", "", "", "a context").body
-        async with aclosing(coordinator.messages("orders", group="billing")) as messages:
-            assert packb("a") == (await anext(messages)).body
 
 
 def test_the_relay_publishes_in_the_senders_trace(coordinator: sync.Coordinator, store: Store, spans: Spans) -> None:

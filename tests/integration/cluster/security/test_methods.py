@@ -77,7 +77,7 @@ TABLE = [
     (OPERATOR, ("fault_clock", 0, 0, -1, "")),
     (OPERATOR, ("fault_heal", True, True, "")),
     (OPERATOR, ("fault_crash", True, -1, -1)),
-    (NONE, ("keep_all_alive", "default", [])),
+    (NONE, ("keep_all_alive", "default", [], False, True)),
     (NONE, ("backup", "_access")),
     (NONE, ("query", "_access", 0, b"")),
     (NONE, ("propose", "_access", plain(packb((Change.ADD_USER, "new", []))))),

@@ -11,7 +11,7 @@ from quorate.errors import Refused
 from quorate.transactions import Database
 from quorate.transactions.model.records import row_key
 from quorate.transactions.model.resources import BranchId
-from tests.support.transactions.at.shop import ALL, ITEM, ITEMS, KINDS, SERVERS, START, WAITING, Shop, Stop, change, run
+from tests.support.transactions.at.shop import ALL, ITEM, ITEMS, KINDS, SERVERS, START, WAITING, Shop, Stop, change, run, set_lock_wait
 from tests.support.waiting import PATIENCE_S, until
 
 NEXT = "SELECT id FROM item ORDER BY id LIMIT 1 FOR UPDATE SKIP LOCKED"
@@ -156,7 +156,7 @@ async def test_two_names_for_one_database_share_their_global_locks(shop: Shop) -
 
     async def change_in(database: Database) -> None:
         async with shop.tx.begin(timeout=PATIENCE_S) as deal, database.session() as session:
-            deal.lock_s = 0
+            set_lock_wait(deal, 0)
             await run(session, write)
 
     async with shop.tx:

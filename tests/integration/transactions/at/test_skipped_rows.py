@@ -12,7 +12,7 @@ from sqlalchemy.util import await_only
 from quorate.errors import Refused
 from quorate.transactions.application.at import recorder, row_locks
 from quorate.transactions.model.log import CoordinatorLog
-from tests.support.transactions.at.shop import Shop, Stop, change, in_gate_on, run
+from tests.support.transactions.at.shop import Shop, Stop, change, in_gate_on, run, set_lock_wait
 from tests.support.waiting import PATIENCE_S
 
 SETUP = "CREATE TABLE t (id INT PRIMARY KEY, code VARCHAR(9) UNIQUE, n INT)", "INSERT INTO t VALUES (1, 'a', 0), (2, 'b', 0), (3, 'c', 0)"
@@ -70,7 +70,7 @@ async def test_a_write_is_refused_while_a_row_that_it_skips_is_locked(shop: Shop
                 await change(shop, statement, lock_s=0)
         with pytest.raises(Refused, match="t 1 is locked by"):
             async with shop.tx.begin(timeout=PATIENCE_S) as deal, shop.database.session() as session:
-                deal.lock_s = 0
+                set_lock_wait(deal, 0)
                 await session.execute(delete(table("t")).where(column("id", Integer).in_([*range(10, 610), 1])))
         for unrelated in ignoring(shop, "(3, 5, 0), (6, NULL, 0), (6, 'f', 0)"), "DELETE FROM t WHERE id IN (3, 5000000000) AND n = 9":
             await change(shop, unrelated, lock_s=0)

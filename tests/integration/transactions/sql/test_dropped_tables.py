@@ -85,7 +85,7 @@ async def test_a_rollback_is_mixed_only_if_its_undo_record_may_have_been_dropped
                     async with restarted:
                         raise LookupError
         replaced_ms = clock.unix_ms()
-        await until(lambda: earlier.log.now_ms() > replaced_ms)
+        await until(lambda: earlier._life.log.now_ms() > replaced_ms)
         with pytest.raises(LookupError):
             async with coordinator.begin() as later:
                 with pytest.raises(Refused, match="sold out"):

@@ -12,6 +12,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from quorate.errors import BadRequest
 from quorate.transactions import Coordinator, Outcome, Transaction, allow_writes
+from quorate.transactions.application.at import row_locks
 from tests.support.databases import Server
 from tests.support.seeds import first_in_gate
 from tests.support.waiting import PATIENCE_S
@@ -119,12 +120,24 @@ class Stop(Exception):
     """Ends a block that is to be rolled back."""
 
 
+def set_lock_wait(deal: Transaction, wait_s: float) -> None:
+    """Replaces the database's timeout for global row locks in one transaction."""
+    deal._registrar.lock_wait_s = wait_s
+
+
+def _deadline(registrar, wait_s, original=row_locks._deadline):
+    return original(registrar, getattr(registrar, "lock_wait_s", wait_s))
+
+
+row_locks._deadline = _deadline
+
+
 async def change(shop: Shop, statement: str, *, lock_s: float = 0.1) -> None:
     """Makes a change in its own transaction, with the given lock timeout."""
 
     async def work() -> None:
         deal = shop.tx.begin()
-        deal.lock_s = lock_s
+        set_lock_wait(deal, lock_s)
         async with deal, shop.database.session() as session:
             await run(session, statement)
 
