@@ -21,7 +21,7 @@ RUNBOOK = page("docs/operations/runbooks.md").partition("### A link is broken")[
     [
         ("refuse", "n2 cannot connect to n3", ()),
         ("refuse", "n2 cannot connect to n3", ("n1", "n3")),
-        ("drop 100%", "n2 gets no response from n3", ("n1", "n3")),
+        ("drop 100%", "n2 cannot connect to n3", ("n1", "n3")),
     ],
 )
 @pytest.mark.runbook("A link is broken")

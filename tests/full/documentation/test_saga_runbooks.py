@@ -169,7 +169,7 @@ async def test_sagas_are_refused_until_the_upgrade_is_finished_and_older_clients
 
     async with shop.coordinator, shop.coordinator.run_sagas():
         await check_refused()
-        assert "quorate upgrade finish" in await run(operator, "quorate sagas", 2)
+        assert (await run(operator, "quorate sagas")).endswith("no unfinished runs")
         await asyncio.to_thread(operator.restart_each)
         await check_refused()
         await run(operator, "quorate upgrade finish")
