@@ -14,6 +14,7 @@ import sys
 lazy import asyncio
 lazy import ctypes
 lazy import fcntl
+lazy from ctypes import byref, c_size_t, c_uint32, sizeof
 
 lazy import uvloop
 
@@ -86,23 +87,9 @@ def ignore_undeliverable_datagrams(transport: asyncio.BaseTransport) -> None:
     """
     if sys.platform == "win32":
         control = ctypes.WinDLL("ws2_32").WSAIoctl
-        handle, is_reported, returned_bytes = (
-            ctypes.c_size_t(transport.get_extra_info("socket").fileno()),
-            ctypes.c_uint32(False),
-            ctypes.c_uint32(),
-        )
+        handle, is_reported, returned_bytes = c_size_t(transport.get_extra_info("socket").fileno()), c_uint32(False), c_uint32()
         for code in SIO_UDP_CONNRESET, SIO_UDP_NETRESET:
-            control(
-                handle,
-                ctypes.c_uint32(code),
-                ctypes.byref(is_reported),
-                ctypes.sizeof(is_reported),
-                None,
-                0,
-                ctypes.byref(returned_bytes),
-                None,
-                None,
-            )
+            control(handle, c_uint32(code), byref(is_reported), sizeof(is_reported), None, 0, byref(returned_bytes), None, None)
 
 
 def is_own_file(path: os.PathLike[str]) -> bool:

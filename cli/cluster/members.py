@@ -160,14 +160,7 @@ def add(
     _show_added(added, invocation)
 
 
-def join(
-    invocation: Invocation,
-    *,
-    name: str,
-    client: str,
-    promote: bool,
-    force: bool = False,
-) -> Member:
+def join(invocation: Invocation, *, name: str, client: str, promote: bool, force: bool = False) -> Member:
     """Queries the new node for its identity, and adds the node to the cluster with the next unused numeric member ID."""
 
     async def work(cluster: Client) -> Member:

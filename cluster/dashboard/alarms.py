@@ -63,11 +63,7 @@ RUNBOOKS_BY_STATUS_LABEL = {
     "certificates": Runbook.CERTIFICATE,
     "new certificates": Runbook.TLS_FILES,
 }
-RUNBOOKS_BY_UNREADY_REASON = {
-    "no leader": Runbook.NO_LEADER,
-    "catching up": Runbook.BEHIND,
-    "to be promoted": Runbook.BEHIND,
-}
+RUNBOOKS_BY_UNREADY_REASON = {"no leader": Runbook.NO_LEADER, "catching up": Runbook.BEHIND, "to be promoted": Runbook.BEHIND}
 """Maps a phrase in the /ready response to the runbook for that problem."""
 
 

@@ -27,11 +27,7 @@ from quorate.cluster.peers.delivery import POSITION_BYTES, Delivery
 from quorate.cluster.peers.dialing import PeerOutbound, say_hello
 from quorate.cluster.peers.handshake import PeerIdentity
 from quorate.cluster.peers.heartbeats import HeartbeatBatch, pack_message
-from quorate.cluster.peers.hello import (
-    ANY_NODE,
-    Hello,
-    Welcome,
-)
+from quorate.cluster.peers.hello import ANY_NODE, Hello, Welcome
 from quorate.cluster.peers.inbound import PeerInbound
 from quorate.cluster.security.tls.listening import Port
 from quorate.cluster.security.tls.node import Listening, listen

@@ -5,12 +5,7 @@ stream.py frames the bytes, paced.py bounds the time and the memory that a clien
 
 from collections.abc import Callable
 
-from quorate.cluster.wire.dispatch import (
-    NOTIFICATION,
-    RequestStream,
-    closing_frame,
-    pack,
-)
+from quorate.cluster.wire.dispatch import NOTIFICATION, RequestStream, closing_frame, pack
 from quorate.cluster.wire.methods import Caller
 from quorate.errors import QuorateError, Unavailable
 

@@ -75,12 +75,7 @@ class DatabaseAction[**P, T](Action[P, T]):
     """An action that receives a session. In `mode="local"`, it has `confirm` and `cancel` handlers, and otherwise a `check` handler."""
 
     def __init__(
-        self,
-        lifetime: Lifetime,
-        function: Callable[..., T],
-        declare: Callable[[Any], Any],
-        around: Around,
-        reading: Around,
+        self, lifetime: Lifetime, function: Callable[..., T], declare: Callable[[Any], Any], around: Around, reading: Around
     ) -> None:
         super().__init__(lifetime, function, declare, around)
         self._reading = reading

@@ -15,12 +15,7 @@ from typing import Any
 from quorate import tracing
 from quorate.errors import BadRequest, QuorateError
 from quorate.inputs.arguments import require
-from quorate.transactions.application.core.current import (
-    detached,
-    forget_ended_transaction,
-    on_request_failed,
-    open_transaction,
-)
+from quorate.transactions.application.core.current import detached, forget_ended_transaction, on_request_failed, open_transaction
 from quorate.transactions.application.core.http import CanJoin, check_can_join, is_unfinished, vote_for
 from quorate.transactions.application.core.joining import JoinedTransaction
 from quorate.transactions.application.core.responses import PendingResponse, ending

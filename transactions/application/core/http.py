@@ -19,11 +19,7 @@ from quorate import tracing
 from quorate.errors import BadRequest, QuorateError
 from quorate.inputs.arguments import require
 from quorate.transactions.application.core.calls import invite, invite_from_thread, record_vote
-from quorate.transactions.application.core.current import (
-    current,
-    on_request_failed,
-    owning_transaction,
-)
+from quorate.transactions.application.core.current import current, on_request_failed, owning_transaction
 from quorate.transactions.application.core.joining import JoinedTransaction
 from quorate.transactions.model.errors import RolledBack
 from quorate.transactions.model.header import HEADER
