@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from types import FrameType, TracebackType
 
+from quorate.platforms import existing_signals
 from quorate.tasks import cancellation_count
 
 TIME_LIMITS = (("billiard.exceptions", "SoftTimeLimitExceeded"), ("rq.timeouts", "BaseTimeoutException"))
@@ -28,13 +29,8 @@ CAUSE_COUNT_MAX = 32
 """How far a chain of exceptions is searched for an interruption. Libraries wrap an error a few times, but a chain can also be a cycle."""
 _MARK = "_quorate_is_interruption"
 
-
-def _signals(*names: str) -> tuple[int, ...]:
-    return tuple(getattr(signal, name) for name in names if hasattr(signal, name))
-
-
-TIMER_SIGNALS = _signals("SIGALRM", "SIGVTALRM", "SIGPROF", "SIGXCPU")
-SHUTDOWN_SIGNALS = _signals("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2", "SIGBREAK")
+TIMER_SIGNALS = existing_signals("SIGALRM", "SIGVTALRM", "SIGPROF", "SIGXCPU")
+SHUTDOWN_SIGNALS = existing_signals("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2", "SIGBREAK")
 STOP_SIGNALS = TIMER_SIGNALS + SHUTDOWN_SIGNALS
 """The signals with which programs limit or stop their work. An event loop has its own use for those that are not timers."""
 
@@ -96,7 +92,7 @@ class InterruptionWatch:
     def __init__(self, signals: Sequence[int]) -> None:
         self._signals = set(signals)
         if "billiard.pool" in sys.modules:  # In a Celery worker, this signal is the soft time limit.
-            self._signals.update(_signals("SIGUSR1"))
+            self._signals.update(existing_signals("SIGUSR1"))
         self._handled_by_caller = sys.exception()
         self._watched: dict[_WatchedHandler, int] = {}
 

@@ -27,7 +27,7 @@ SERVER = (
     "structlog",
     "uvloop",
 )
-COMMAND_LINE = ("quorate.cli.application", *(f"quorate.cli.{module}" for module in COMMANDS))
+COMMAND_LINE = tuple(f"quorate.cli.{module}" for module in COMMANDS)
 
 NOT_FOR_CLIENTS = (*NEVER_AT_START, *SERVER, "pydantic", "quorate.cli", "quorate.cluster.node.services", "typer")
 NOT_FOR_GET = (

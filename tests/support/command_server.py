@@ -12,7 +12,6 @@ from importlib import import_module
 
 PRELOADED = (
     "uvloop",
-    "quorate.cli.application",
     "quorate.cluster.client",
     "quorate.cluster.local",
     "quorate.testkit.chaos.faults.injector",
@@ -44,6 +43,7 @@ def run(words: list[str], environment: dict[str, str], files: list[str], limit_s
 def serve() -> None:
     for name in PRELOADED:
         import_module(name)
+    import_module("quorate.cli.dispatch").complete_application()
     for line in sys.stdin:
         order = json.loads(line)
         child = os.fork()

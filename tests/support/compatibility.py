@@ -21,7 +21,7 @@ from typing import Literal, get_args, get_origin
 import typer
 from pydantic import BaseModel
 
-from quorate.cli import application
+from quorate.cli import dispatch
 from quorate.cluster.config.settings import NodeConfig
 from quorate.cluster.node.services import settings_of_services
 from tests.support.paths import ROOT
@@ -53,10 +53,10 @@ def _reexported_names() -> Iterator[str]:
 
 def describe_interface() -> str:
     """Returns the description of the Python API, the commands and the settings."""
-    application.add_plugins()
+    dispatch.add_plugins()
     lines = [
         *describe_names([*listed_names(), *sorted({*_imported_names(), *_reexported_names()})]),
-        *describe_command("quorate", typer.main.get_command(application.app)),
+        *describe_command("quorate", typer.main.get_command(dispatch.complete_application())),
         *describe_settings("", NodeConfig),
     ]
     for service, settings in settings_of_services().items():

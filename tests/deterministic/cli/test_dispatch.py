@@ -10,7 +10,7 @@ from random import Random
 import pytest
 import typer
 
-from quorate.cli import application, dispatch, plain_arguments
+from quorate.cli import dispatch, plain_arguments
 from quorate.cli.cluster import nodes
 from quorate.cli.cluster.node_start import parse_plain
 from quorate.cli.dispatch import (
@@ -54,7 +54,7 @@ def test_every_option_of_the_root_is_skipped_with_its_value_or_is_a_known_switch
             elif spelling == "--compose":
                 assert {"watch"} == names_in(application_for([spelling, "watch", "get"]))
             elif spelling != "--version":
-                assert application.app is application_for([spelling, "get", "watch"]), spelling
+                assert dispatch.complete_application() is application_for([spelling, "get", "watch"]), spelling
 
 
 @pytest.mark.parametrize("line", ["watch get", "--data=get watch", "-dget watch", "-e get -g put watch", "-- watch", "watch --help"])
@@ -64,14 +64,14 @@ def test_only_the_named_command_is_loaded(line: str) -> None:
 
 @pytest.mark.parametrize("line", ["", "--help", "-h get", "--data", "gte", "--data get"])
 def test_help_and_usage_errors_get_the_complete_application(line: str) -> None:
-    assert application.app is application_for(line.split())
-    assert {"get", "lock", "transactions"} <= names_in(application.app)
+    assert dispatch.complete_application() is application_for(line.split())
+    assert {"get", "lock", "transactions"} <= names_in(dispatch.complete_application())
 
 
 def test_shell_completion_gets_the_complete_application(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("_QUORATE_COMPLETE", "complete_bash")
 
-    assert application.app is application_for(["get"])
+    assert dispatch.complete_application() is application_for(["get"])
 
 
 @pytest.mark.parametrize(

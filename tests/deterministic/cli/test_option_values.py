@@ -11,8 +11,7 @@ from typing import Any, get_args, get_type_hints
 import pytest
 import typer
 
-from quorate.cli.application import add_plugins, app
-from quorate.cli.dispatch import run
+from quorate.cli.dispatch import add_plugins, complete_application, run
 from quorate.cli.exits import UsageError
 from quorate.cli.invocation import Invocation
 from quorate.cli.keys.transaction_syntax import parse, split_words
@@ -29,7 +28,7 @@ def walk(command: Any, path: str) -> Iterator[tuple[str, Any]]:
         yield from walk(command.get_command(context, name), f"{path} {name}".strip())
 
 
-COMMANDS = dict(walk(typer.main.get_command(app), ""))
+COMMANDS = dict(walk(typer.main.get_command(complete_application()), ""))
 
 
 def parameters_of_type(*kinds: type) -> Iterator[tuple[str, Any]]:

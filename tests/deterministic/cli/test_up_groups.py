@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from quorate.cli.application import run
 from quorate.cli.cluster.local_settings import _groups
+from quorate.cli.dispatch import run
 
 
 def test_groups_are_given_by_name_or_by_number() -> None:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import pytest
 import typer
 
-from quorate.cli.application import add_plugins, app
+from quorate.cli.dispatch import add_plugins, complete_application
 from tests.support.documentation.pages import PAGES, blocks, page
 from tests.support.documentation.topics import TOPICS
 from tests.support.paths import ROOT
@@ -29,7 +29,7 @@ EXAMPLES = re.compile(r"\n\nExamples?:\n(?:\n(?:- |  ).*)+")
 PLAIN_EXAMPLE = re.compile(r"`quorate( \w[\w.-]*| --json)+`")
 """An example that only puts words in place of the heading's arguments."""
 add_plugins()
-ROOT_COMMAND = typer.main.get_command(app)
+ROOT_COMMAND = typer.main.get_command(complete_application())
 SHARED = {(option.name, option.help) for option in ROOT_COMMAND.commands["put"].params if option.name in ONCE}
 """Options that most commands have: the page describes them once, above the list."""
 EXPLAINED_IN = {

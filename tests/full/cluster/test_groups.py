@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from quorate import connect
-from quorate.cli.application import run
+from quorate.cli.dispatch import run
 from quorate.cluster.client import Client
 from quorate.cluster.client.status import GroupStatus, NodeStatus
 from quorate.cluster.local import LocalCluster

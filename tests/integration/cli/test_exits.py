@@ -10,8 +10,8 @@ import pytest
 from typer.main import get_command
 
 from quorate.builds import build_name
-from quorate.cli.application import app
 from quorate.cli.cluster.node_start import parse_settings
+from quorate.cli.dispatch import complete_application
 from quorate.cli.exits import Exit, UsageError, exit_code, explain
 from quorate.cli.invocation import Invocation
 from quorate.cli.output import Column, plain_table
@@ -128,7 +128,7 @@ def test_an_unreachable_cluster_exits_with_3_and_names_the_address(quorate: Comm
 
 @pytest.mark.full
 def test_every_command_shows_how_it_is_used(quorate: Command) -> None:
-    command = get_command(app)
+    command = get_command(complete_application())
     groups: dict[str, list[str]] = {name: list(getattr(each, "commands", ())) for name, each in command.commands.items()}  # type: ignore[attr-defined]
     names = [(name,) for name in groups] + [(group, name) for group, below in groups.items() for name in below]
 

@@ -8,15 +8,15 @@ import pytest
 import typer
 from typer.main import get_command
 
-from quorate.cli.application import add_plugins, app
 from quorate.cli.cluster.logs import as_json
+from quorate.cli.dispatch import add_plugins, complete_application
 from tests.support.cli.command import Command, Served
 
 
 def commands() -> Iterator[tuple[str, set[str]]]:
     """The words of each command, and its options."""
     add_plugins()
-    root = get_command(app)
+    root = get_command(complete_application())
     context = typer.Context(root)
     for name, command in root.commands.items():  # type: ignore[attr-defined]
         below = getattr(command, "commands", {})

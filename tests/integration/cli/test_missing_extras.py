@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from quorate.cli.application import run
+from quorate.cli.dispatch import run
 
 
 @pytest.mark.parametrize("package", ["h2", "google", "google.protobuf"])
@@ -34,7 +34,7 @@ def test_a_missing_package_is_reported_with_the_command_that_installs_it(
     ],
 )
 def test_a_database_command_asks_for_the_transactions_extra(tmp_path: Path, package: str, line: str) -> None:
-    program = f"import sys; sys.modules[{package!r}] = None; from quorate.cli.application import run; sys.exit(run(sys.argv[1:]))"
+    program = f"import sys; sys.modules[{package!r}] = None; from quorate.cli.dispatch import run; sys.exit(run(sys.argv[1:]))"
     environment = os.environ | {"SHOP": "sqlite:///shop.db"}
     ran = subprocess.run([sys.executable, "-c", program, *line.split()], cwd=tmp_path, env=environment, capture_output=True, text=True)
 

@@ -3,7 +3,7 @@
 from urllib.request import urlopen
 
 from quorate.builds import build_name
-from quorate.cli.application import run
+from quorate.cli.dispatch import run
 from quorate.cluster.local import LocalCluster
 from tests.support.waiting import PATIENCE_S
 
