@@ -133,5 +133,6 @@ def test_no_file_contains_a_machine_specific_path() -> None:
 
 def test_only_the_components_of_a_transaction_assign_their_own_fields() -> None:
     assigned = re.compile(r"\b_?(life|registrar|scopes)\.\w+ [-+|&]?= ")
+    layers = ("transactions", "integrations")
 
-    assert [] == [str(path) for path, text in python_sources() if path.parts[0] in LAYERS and assigned.search(text)]
+    assert [] == [str(path) for path, text in python_sources() if path.parts[0] in layers and assigned.search(text)]
