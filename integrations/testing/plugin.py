@@ -1,7 +1,7 @@
 """The pytest plugin, which provides the `quorate_cluster` fixture.
 
 Invariant: the plugin imports neither the client nor the server, and changes nothing, unless a test uses the fixture or
-`quorate.django.backend`.
+`quorate.django.backend`. pytest reads every attribute and annotation of a plugin, which would trigger a `lazy import`.
 """
 
 from collections.abc import Iterator
@@ -10,17 +10,16 @@ from typing import Any
 
 import pytest
 
-from quorate import isolation
-lazy from quorate.testing.cluster import InProcessCluster
-lazy from quorate.testing.connections import connect_between_tests
+from quorate import isolation, testing
 
 FIXTURE = "quorate_cluster"
+CONNECTIONS = "quorate.testing.connections"
 
 
 @pytest.fixture
-def quorate_cluster(request: pytest.FixtureRequest) -> Iterator[InProcessCluster]:
+def quorate_cluster(request: pytest.FixtureRequest) -> Iterator["testing.InProcessCluster"]:  # noqa: UP037
     """An empty Quorate cluster inside this process. Every Quorate client reaches it instead of its own endpoints."""
-    with InProcessCluster(groups=getattr(request.cls, "quorate_groups", ())) as cluster:
+    with testing.InProcessCluster(groups=getattr(request.cls, "quorate_groups", ())) as cluster:
         yield cluster
 
 
@@ -47,7 +46,7 @@ def pytest_runtest_teardown() -> None:
 
 
 def _redirect() -> None:
-    import_module("quorate.testing.connections")  # Importing the node must not use up the timeout of the first request.
+    import_module(CONNECTIONS)  # Importing the node must not use up the timeout of the first request.
     isolation.redirect = _connect_between_tests
 
 
@@ -59,4 +58,4 @@ def _quorate_cluster_first(request: pytest.FixtureRequest) -> None:
 
 
 async def _connect_between_tests(network: Any, connection: Any) -> None:
-    await connect_between_tests(network, connection)
+    await import_module(CONNECTIONS).connect_between_tests(network, connection)

@@ -137,7 +137,7 @@ def test_the_group_exists(groups, client, quorate_cluster):
 """
 
 
-@pytest.mark.full
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("source", [OPTING_IN, OPTING_IN + OWN_FIXTURE], ids=["plugin", "overridden"])
 def test_the_plugin_affects_only_the_tests_that_use_the_fixture(tmp_path: Path, source: str) -> None:
     shutil.copy(SUITE / "production.py", tmp_path)
