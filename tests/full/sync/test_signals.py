@@ -23,7 +23,7 @@ signal.signal(signal.SIGUSR1, on_time_limit)
 def waits():
     return [task for task in asyncio.all_tasks(current_runtime().loop) if task.get_name() == f"Thread-{{threading.main_thread().ident}}"]
 def report():
-    wait_until(lambda: any(frame.f_code.co_qualname == "Call.wait" for frame in [sys._current_frames()[threading.main_thread().ident]]))
+    wait_until(lambda: any(frame.f_code.co_qualname == "BridgedCall.wait" for frame in [sys._current_frames()[threading.main_thread().ident]]))
     wait_until(waits)
     say("waiting")
 current_runtime().prepare_call()

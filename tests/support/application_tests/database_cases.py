@@ -46,7 +46,7 @@ def test_recovery_may_begin_after_the_database_has_rolled_back(quorate_cluster):
         with database.session() as session:
             session.execute(text("SELECT 1"))
         transaction.send("orders", 1)
-    while "shop" in quorate_cluster._transactions.begun[0].branches:
+    while "shop" in quorate_cluster._transactions.begun[0]._registrar.branches:
         time.sleep(0.01)
     quorate_cluster.recover()
     database.engine.dispose()

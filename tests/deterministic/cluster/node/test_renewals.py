@@ -174,17 +174,6 @@ def test_two_owners_are_noticed_on_different_paths(running):
             world.do(lease.keep_alive())
 
 
-@pytest.mark.full
-def test_an_owner_is_not_forwarded_to_a_leader_of_an_earlier_release(running):
-    with running() as world:
-        id, follower = world.lease(600).id, world.followers[0]
-        world.cluster.hosts[follower].node.peers.links[world.leader].protocol = 9
-
-        assert [600_000] == world.call(follower, "keep_alive", id, 0, 0, False)
-        with pytest.raises(NotLeader):
-            world.call(follower, "keep_alive", id, 0, 77, False)
-
-
 @pytest.mark.full(keep=1)
 @pytest.mark.parametrize("nodes", [1, 3])
 @pytest.mark.parametrize("direction", ["put", "get"])

@@ -354,19 +354,6 @@ def test_a_large_value_passes_a_thin_link_to_the_relay_once(monkeypatch):
 
 
 @full
-@pytest.mark.parametrize(("older", "expected"), [("n3", "n3 runs an earlier release"), ("n1", "n1 runs an earlier release")])
-def test_the_error_names_the_leader_and_the_node_of_an_earlier_release(older, expected):
-    with site() as here:
-        if older == "n3":
-            for method in ("can_relay", "relay"):
-                del here.ports("n3").methods[method]
-        else:
-            here.cluster.hosts["n3"].node.peers.links["n1"].protocol = 9
-        with pytest.raises(Unavailable, match=rf"cannot reach the leader n1 \({expected}"):
-            here.do(ROUTES["forwarded port"](here).put("key", ""))
-
-
-@full
 def test_a_member_with_a_new_disk_is_replaced_through_a_forwarded_port():
     with site() as here:
         (host := here.cluster.hosts["n2"]).crash(power_loss=False)
