@@ -15,6 +15,7 @@ __all__ = ["cluster", "mariadb", "name", "postgresql", "redis_server", "site", "
 
 WAITING = """
 import asyncio
+from quorate.sync.bridge.calls import BridgedCall
 from quorate.sync.bridge.runtime import current_runtime
 from tests.support.waiting import wait_until
 class SoftTimeLimitExceeded(Exception): ...
@@ -23,7 +24,7 @@ signal.signal(signal.SIGUSR1, on_time_limit)
 def waits():
     return [task for task in asyncio.all_tasks(current_runtime().loop) if task.get_name() == f"Thread-{{threading.main_thread().ident}}"]
 def report():
-    wait_until(lambda: any(frame.f_code.co_qualname == "BridgedCall.wait" for frame in [sys._current_frames()[threading.main_thread().ident]]))
+    wait_until(lambda: sys._current_frames()[threading.main_thread().ident].f_code is BridgedCall.wait.__code__)
     wait_until(waits)
     say("waiting")
 current_runtime().prepare_call()
