@@ -11,6 +11,7 @@ left behind.
 import asyncio
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
+from importlib import import_module
 from importlib.util import find_spec
 from types import TracebackType
 from typing import Any, NamedTuple
@@ -84,6 +85,7 @@ class ZooKeeperBackend(Backend):
                 "ZooKeeperBackend requires kazoo; install Quorate with the \"zookeeper\" extra: run pip install '.[zookeeper]' in "
                 "its source directory"
             )
+        import_module("kazoo.client")  # Otherwise the client's thread imports it, and a fork does not pause that thread.
         self._hosts = hosts
         self._timing = LoopTiming()
         self._sessions = PerLoop(lambda: ZooKeeperSessionPool(hosts, options, self._timing))
