@@ -12,6 +12,7 @@ import threading
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from functools import partial
+from importlib import import_module
 from typing import Any, NamedTuple
 
 lazy from confluent_kafka import KafkaError, KafkaException, Message, Producer
@@ -52,6 +53,7 @@ class KafkaProducer:
     """A producer that starts on the first call of `send`. It cannot be restarted after it has stopped."""
 
     def __init__(self, settings: Mapping[str, Any]) -> None:
+        import_module("confluent_kafka")  # Otherwise the thread imports it, and a fork does not pause that thread.
         self._settings = settings
         self._redactor = Redactor(settings)
         self._lock = threading.Lock()
