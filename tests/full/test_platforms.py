@@ -245,4 +245,4 @@ def test_a_checkout_without_symbolic_links_builds_a_wheel_that_works(windows: Im
     zipfile.ZipFile(next(tmp_path.glob("*.whl"))).extractall(tmp_path)
 
     program = "import quorate.transactions.model.errors as errors; from quorate import Lock, connect; print(errors.__file__)"
-    assert f"{tmp_path}/quorate/transactions/errors.py\n" == windows.python("-c", program)
+    assert f"{tmp_path}/quorate/transactions/model/errors.py\n" == windows.python("-c", program)

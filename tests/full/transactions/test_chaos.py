@@ -55,7 +55,7 @@ async def business(
     with Recorder(now_ns=clock.now_ns, facts=kind.facts()) as recorder:
         async with kind(LOAD, addresses, recorder, clock, 5) as workload:
             workload.start()
-            await workload.disturb(disturbed_s, print)
+            await workload.inject_faults(disturbed_s, print)
             await until_acknowledged(workload, transactions)
             await workload.stop()
             await workload.read_back("n1", 5)

@@ -5,7 +5,6 @@ import json
 import re
 import signal
 import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -18,11 +17,13 @@ from quorate.testkit.chaos.record import RunVerdict
 from quorate.testkit.chaos.schedule import schedule
 from tests.full.testkit.chaos.scripts import FOLDER, RUN_S, play
 from tests.support.cluster.processes import running_cluster
+from tests.support.paths import ROOT
 from tests.support.runs import CONCLUSIVE_S, require_passed
 from tests.support.waiting import wait_until
 
-PROGRAMS = sorted(path.stem for path in FOLDER.glob("*.py") if path.stem not in ("gossip_replicas", "laboratory", "matrix", "soak"))
-"""`laboratory` is what they share; `gossip_replicas` is half of `cap`; `matrix` and `soak` do whole runs."""
+PROGRAMS = sorted(path.stem for path in FOLDER.glob("*.py") if path.stem not in ("gossip_replicas", "laboratory", "matrix"))
+"""`laboratory` is what they share; `gossip_replicas` is half of `cap`; `matrix` does whole runs."""
+SOAK = (ROOT / "scripts" / "soak", "--preset=keys", "--round-seconds=15", "--seed=2")
 
 
 @pytest.fixture
@@ -88,7 +89,8 @@ def test_a_soak_run_passes_on_a_running_cluster_and_leaves_only_its_owners_keys(
     with sync.connect(LocalCluster.open(running, attached=False).endpoints, timeout=60) as client:
         revision = client.put("mine", "1").revision
         client.put("mine", "2")
-        done = play("soak", "--data", str(running), "--minutes", "0.001", "--seed", "2", "--out", str(tmp_path / "soak"))
+        words = [*SOAK, "--data", running, "--minutes", "0.001", "--out", tmp_path / "soak"]
+        done = subprocess.run(words, capture_output=True, text=True, timeout=RUN_S)
 
         assert 0 == done.returncode, done.stdout + done.stderr
         assert "Rounds: 1 passed" in done.stdout
@@ -97,7 +99,7 @@ def test_a_soak_run_passes_on_a_running_cluster_and_leaves_only_its_owners_keys(
 
 
 def test_a_soak_run_ends_when_a_node_dies_and_names_it(running: Path, tmp_path: Path) -> None:
-    words = [sys.executable, str(FOLDER / "soak.py"), "--data", str(running), "--seed", "2", "--out", str(tmp_path / "soak")]
+    words = [*SOAK, "--data", running, "--out", tmp_path / "soak"]
     cluster = LocalCluster.open(running, attached=False)
     with subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as soaking:
         try:
