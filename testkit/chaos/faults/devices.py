@@ -15,6 +15,7 @@ from quorate.cluster.client.probe import has_stopped
 from quorate.cluster.client.status import decode
 from quorate.cluster.targets import Capability, Process, Target
 from quorate.errors import BadRequest, Unavailable, Uncertain
+from quorate.tasks import gather_all
 from quorate.testkit.chaos.faults.injection import Injection, Injector, finish_in_thread
 from quorate.testkit.chaos.faults.kinds import Clock, FailDisk, Fault, FullDisk, LyingDisk, SlowDisk, StallDisk
 
@@ -129,15 +130,19 @@ class DeviceInjector(Injector):
         """The effects that `save_effects` has read, under the same keys."""
 
     async def begin(self, injection: Injection) -> None:
-        fault = injection.fault
+        # The processes are recorded before the fault is set, because `end` restores only the nodes that are recorded here.
         for name in injection.nodes:
-            # The process is recorded before the fault is set, because `end` restores only the nodes that are recorded here.
             await self._note_process(injection, name)
-            if isinstance(fault, Clock):
-                offset_ms, drift_ppm = fault.offset_ms, fault.drift_ppm
-                await self._node_faults.set_clock(name, offset_ms=offset_ms, drift_ppm=drift_ppm, ttl_s=injection.ttl_s, by=injection.id)
-            else:
-                await self._node_faults.set_disk(name, _disk_settings(fault), ttl_s=injection.ttl_s, by=injection.id)
+        # The fault begins everywhere at once. A disk that was still honest would record how far the lying ones claim to have written, and
+        # after a power failure their nodes would refuse to run instead of losing writes.
+        await gather_all([self._set(injection, name) for name in injection.nodes])
+
+    async def _set(self, injection: Injection, name: str) -> None:
+        if isinstance(fault := injection.fault, Clock):
+            offset_ms, drift_ppm = fault.offset_ms, fault.drift_ppm
+            await self._node_faults.set_clock(name, offset_ms=offset_ms, drift_ppm=drift_ppm, ttl_s=injection.ttl_s, by=injection.id)
+        else:
+            await self._node_faults.set_disk(name, _disk_settings(fault), ttl_s=injection.ttl_s, by=injection.id)
 
     async def take_over(self, injection: Injection) -> None:
         """Prepares to end a fault that another process started."""
