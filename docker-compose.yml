@@ -6,6 +6,7 @@
 # QUORATE_COMPILED=true, with --build, selects the compiled build. See docs/operations/compiled-build.md.
 # The data of each engine survives `down`, `up` and a change of the engine. `down --volumes` deletes all of it.
 # To serve etcd's API too, add the options --file docker-compose.yml --file docker-compose.etcd.yml.
+# docker-compose.dtm.yml does the same for dtm's protocol.
 
 x-image: &image
   image: ${QUORATE_IMAGE:-quorate:local}

@@ -88,6 +88,7 @@ def up(
     ] = False,
     faults: Annotated[bool, typer.Option("--faults", help="Allow `quorate chaos` to inject disk and clock faults.")] = False,
     etcd: Annotated[bool, typer.Option("--etcd", help="Serve etcd's v3 API on a port of each node. Requires the `etcd` extra.")] = False,
+    dtm: Annotated[bool, typer.Option("--dtm", help="Serve dtm's HTTP protocol on a port of each node.")] = False,
     source: Annotated[
         Path | None,
         typer.Option(
@@ -111,7 +112,7 @@ def up(
     - `quorate up --nodes 5 --data ./cluster`
     - `quorate up --detach && quorate put greeting hello`
     - `quorate up --tls`
-    - `quorate up --etcd`
+    - `quorate up --etcd --dtm`
     - `quorate up --from ./.quorate`
     - `quorate up --groups orders,users`
     - `quorate up --proxy --faults`, and then `quorate chaos --help`
@@ -125,7 +126,7 @@ def up(
     path = invocation.directory()
     chosen = local_settings.requested(settings or [], groups, faults=faults)
     count = nodes or (1 if source else None)
-    create = partial(_open_or_create, path, count, engine, chosen, attached=not detach, proxied=proxy, tls=tls, etcd=etcd)
+    create = partial(_open_or_create, path, count, engine, chosen, attached=not detach, proxied=proxy, tls=tls, etcd=etcd, dtm=dtm)
     if source is None:
         cluster = create()
     else:
@@ -162,6 +163,7 @@ def _open_or_create(
     proxied: bool,
     tls: bool,
     etcd: bool,
+    dtm: bool,
 ) -> LocalCluster:
     wanted = checked_settings(settings)
     try:
@@ -184,8 +186,9 @@ def _open_or_create(
             f"the cluster in {path} was created without a proxy; to create one with a proxy, specify another directory with --data"
         )
     is_running = any(node.running for node in record.nodes.values())
-    if etcd and not cluster.etcd_endpoints and is_running:
-        raise UsageError(f"the cluster in {path} is running without etcd's API; to enable it, first stop the cluster with `quorate down`")
+    for api, is_missing in ("etcd's API", etcd and not cluster.etcd_endpoints), ("dtm's protocol", dtm and not cluster.dtm_urls):
+        if is_missing and is_running:
+            raise UsageError(f"the cluster in {path} is running without {api}; to enable it, first stop the cluster with `quorate down`")
     if tls and record.certificates is None:
         if is_running:
             raise UsageError(f"the cluster in {path} is running without TLS; to enable TLS, first stop the cluster with `quorate down`")
@@ -200,6 +203,8 @@ def _open_or_create(
         cluster.configure_all(wanted)
     if etcd:
         cluster.enable_etcd()
+    if dtm:
+        cluster.enable_dtm()
     return cluster
 
 
@@ -229,6 +234,7 @@ def _started_json(cluster: LocalCluster) -> dict[str, Json]:
         "proxy": cluster.record.proxy.control if cluster.record.proxy is not None else None,
         "etcd_endpoints": _etcd_urls(cluster) or None,
         "etcdctl": _etcdctl(cluster) if cluster.etcd_endpoints else None,
+        "dtm_urls": cluster.dtm_urls or None,
         "started": started,
         **overview.as_json(view_started(cluster.record)),
         "engine": cluster.record.engine,
@@ -254,6 +260,8 @@ def _next_steps(path: Path, cluster: LocalCluster, invocation: Invocation) -> st
     steps = f"Try this in another terminal: quorate put greeting hello{where}\n{elsewhere}\n{page}"
     if cluster.etcd_endpoints:
         steps += f"\netcd endpoints: {_etcd_urls(cluster)}\nTry them with etcdctl: {_etcdctl(cluster)} put greeting hello"
+    if cluster.dtm_urls:
+        steps += f"\nURLs for dtm's SDKs: {' '.join(cluster.dtm_urls)}\nAllow a service with: quorate transactions allow NAME URL{where}"
     proxy = cluster.record.proxy
     return f"{steps}\nFault proxy between the nodes: http://{proxy.control} (docs/testing/fault-proxy.md)" if proxy is not None else steps
 

@@ -10,11 +10,12 @@ from typing import NamedTuple
 from quorate.cli import output
 from quorate.cli.output import Column
 from quorate.text import visible
-from quorate.transactions.model.records import BranchState, Mode, State
+from quorate.transactions.model.records import DTM, BranchState, Mode, State
 from quorate.transactions.model.status_report import (
     BRANCH_STATES,
     REASSIGNMENT_ADVICE,
     STATES,
+    PendingBranch,
     StatusReport,
     UnfinishedTransaction,
     participant,
@@ -65,10 +66,15 @@ def show_one(each: UnfinishedTransaction, now_ms: int) -> None:
 
 def _timeline(each: UnfinishedTransaction, now_ms: int) -> Iterator[str]:
     transaction = each.transaction
-    yield f"{local_time(transaction.began_ms)}  begun{f' by process {printable(transaction.worker)}' if transaction.worker else ''}"
+    initiator = "as a" if transaction.worker.startswith(DTM) else "by process"
+    yield f"{local_time(transaction.began_ms)}  begun{f' {initiator} {printable(transaction.worker)}' if transaction.worker else ''}"
     if transaction.state == State.ACTIVE:
         yield f"{local_time(now_ms)}  undecided; waiting for {printable(each.waits_for)}"
-        yield each.reason or f"{local_time(transaction.deadline_ms)}  will be rolled back if still undecided"
+        if transaction.is_restored:
+            yield each.reason
+        elif transaction.deadline_ms:
+            fate = "checked back" if transaction.worker == f"{DTM}msg" else "rolled back"
+            yield f"{local_time(transaction.deadline_ms)}  will be {fate} if still undecided"
     else:
         reason = f": {printable(transaction.reason)}" if transaction.reason else ""
         yield f"{local_time(transaction.decided_ms)}  {STATES[transaction.state]}{reason}"
@@ -77,13 +83,18 @@ def _timeline(each: UnfinishedTransaction, now_ms: int) -> Iterator[str]:
 
 def _branches(each: UnfinishedTransaction, now_ms: int) -> Iterator[list[str]]:
     awaited = {branch.branch: branch for branch in each.awaited}
+    for id in awaited.keys() - {branch.id for branch in each.transaction.branches}:  # The check-back of a message
+        yield [id, printable(awaited[id].participant), "check-back", *_attempts(awaited[id], now_ms)]
     for branch in each.transaction.branches:
         cells = [printable(branch.id), printable(participant(branch)), BRANCH_STATES[branch.state]]
         if (attempts := awaited.get(branch.id)) is None:
             yield [*cells, "", "", printable(branch.note)]
         else:
-            next_attempt = f"in {elapsed(now_ms, attempts.next_ms)}" if attempts.next_ms else ""
-            yield [*cells, str(attempts.attempt_count), next_attempt, _reason(attempts.reason)]
+            yield [*cells, *_attempts(attempts, now_ms)]
+
+
+def _attempts(pending: PendingBranch, now_ms: int) -> list[str]:
+    return [str(pending.attempt_count), f"in {elapsed(now_ms, pending.next_ms)}" if pending.next_ms else "", _reason(pending.reason)]
 
 
 class Lock(NamedTuple):

@@ -17,7 +17,6 @@ from quorate.cli.transactions.connection import with_coordinator
 from quorate.errors import QuorateError
 from quorate.text import counted
 lazy from quorate.cli.transactions.saga_listing import show_run, show_runs
-lazy from quorate.transactions.application.sagas.values import send_signal, signal_command
 lazy from quorate.transactions.model.log import CoordinatorLog
 lazy from quorate.transactions.model.records import is_gid
 lazy from quorate.transactions.model.sagas.commands import ForgetRuns, Intervention
@@ -25,6 +24,7 @@ lazy from quorate.transactions.model.sagas.log import SagaLog
 lazy from quorate.transactions.model.sagas.records import Run, RunState
 lazy from quorate.transactions.model.sagas.report import UNFINISHED, URGENT, as_json, reason_of, select_runs
 lazy from quorate.transactions.model.sagas.status import SagaSummary
+lazy from quorate.transactions.model.sagas.values import send_signal, signal_command
 
 RETRIES_AT_ONCE = 100
 """The number of concurrent retries. They share log entries, and leave room for the commands of applications."""

@@ -13,6 +13,7 @@ from quorate.cli.transactions.connection import with_coordinator
 from quorate.cli.transactions.databases import doctor, explain, outbox, work
 from quorate.cli.transactions.messages import messages_app
 from quorate.cli.transactions.run.command import run
+from quorate.cli.transactions.services import allow, disallow, services
 lazy from quorate.cli.transactions.listing import locks_of, printable, show_advice, show_all, show_locks, show_one
 lazy from quorate.errors import Refused
 lazy from quorate.transactions.model.administration import UNDO_WAIT_S, Administration
@@ -364,6 +365,9 @@ def resolve(
         require_complete([omission], "mixed outcomes are recorded only after `quorate upgrade finish`", has_acted=True)
 
 
+transactions_app.command("services")(services)
+transactions_app.command("allow")(allow)
+transactions_app.command("disallow")(disallow)
 transactions_app.command("run")(run)
 transactions_app.command("doctor")(doctor)
 transactions_app.command("work")(work)
@@ -382,7 +386,9 @@ def _run_advice(saga_run: Run) -> str:
 
 def _check(gid: str) -> None:
     if not is_gid(gid):
-        raise UsageError(f"GID must be {GID_LENGTH} hexadecimal digits, got {gid!r}; `quorate transactions` lists the transaction ids")
+        raise UsageError(
+            f"GID must be {GID_LENGTH} hexadecimal digits, got {gid!r}; `quorate transactions` lists them, and `find --label` finds one"
+        )
 
 
 def add_to(app: typer.Typer) -> None:

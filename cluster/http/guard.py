@@ -73,12 +73,14 @@ class HttpGuard:
     insecure: bool = False
     hosts_setting: str = "http.hosts in the nodes' configuration"
     """The setting of `configured_hosts`, as error messages name it."""
+    default_user: str = ""
+    """The user of the requests that have no credentials."""
 
     @property
     def requires_users(self) -> bool:
         return self.access is not None and self.access.is_required
 
-    async def check(self, request: web.Request, path: str | None) -> HttpCaller | None:
+    async def check(self, request: web.BaseRequest, path: str | None) -> HttpCaller | None:
         """Checks that the request is allowed, and raises `NotAllowed` or a `QuorateError` if it is not.
 
         `path` is the path pattern of the matching route, or None if no route matches. Returns the caller if the route belongs to a service,
@@ -103,19 +105,19 @@ class HttpGuard:
             asked, self.access, has_secret=bool(login.secret), keys_hidden_reason=hidden, is_navigation=is_navigation(request)
         )
 
-    def check_site(self, request: web.Request) -> None:
+    def check_site(self, request: web.BaseRequest) -> None:
         """Raises `NotAllowed` if a page of another site may have sent the request. This is the whole check of a server without users."""
         self._check_host(request)
         if request.method not in READING:
             self._check_origin(request)
 
-    def _check_exposure(self, request: web.Request) -> None:
+    def _check_exposure(self, request: web.BaseRequest) -> None:
         """Checks the address at which the request arrived. The caller's address would not do, because container runtimes rewrite it."""
         here = _local_address(request.transport)
         if not (self.insecure or (here is not None and here.is_loopback)):
             raise self._refused(request, ONLY_ON_LOOPBACK)
 
-    def _keys_hidden_reason(self, request: web.Request) -> str:
+    def _keys_hidden_reason(self, request: web.BaseRequest) -> str:
         """Returns the reason why keys must be hidden from this request regardless of permissions, or an empty string if keys can be shown.
 
         The HTTP port must not expose keys to machines that cannot reach the client port. Firewalls often allow more machines to reach the
@@ -139,12 +141,12 @@ class HttpGuard:
         host = _host_of(host_header)
         return host == LOCAL or host in self.configured_hosts or _is_this_machine(host, transport) or covers(self.own_hosts(), host)
 
-    def _check_host(self, request: web.Request) -> None:
+    def _check_host(self, request: web.BaseRequest) -> None:
         asked = request.headers.get("Host", "")
         if not self.is_known_host(asked, request.transport):
             raise self._refused(request, f"unknown host {asked!r:.100} in the Host header; add it to {self.hosts_setting}")
 
-    def _check_origin(self, request: web.Request) -> None:
+    def _check_origin(self, request: web.BaseRequest) -> None:
         origin = request.headers.get("Origin")
         if origin is not None and not _is_allowed_origin(origin, request.host, self.configured_hosts):
             raise self._refused(
@@ -153,12 +155,12 @@ class HttpGuard:
                 f"to {self.hosts_setting}",
             )
 
-    def _check_change(self, request: web.Request) -> None:
+    def _check_change(self, request: web.BaseRequest) -> None:
         self._check_origin(request)
         if request.method == "POST" and request.content_type != "application/json":
             raise NotAllowed(415, "the request body must be JSON, with the header Content-Type: application/json")
 
-    def _refused(self, request: web.Request, reason: str) -> NotAllowed:
+    def _refused(self, request: web.BaseRequest, reason: str) -> NotAllowed:
         """Writes an audit record for a request that is rejected before authentication, and returns the error to raise.
 
         The request's path is untrusted input and is not recorded.
@@ -167,13 +169,15 @@ class HttpGuard:
             self.access.audit.refused(Request("", request.remote or "", "HTTP"), reason)
         return NotAllowed(403, reason)
 
-    async def _check_user(self, access: AccessControl, request: web.Request, path: str) -> Login:
+    async def _check_user(self, access: AccessControl, request: web.BaseRequest, path: str) -> Login:
         login = access.login_by_certificate(certificate_of(request.transport) if request.transport is not None else None)
         asked = Request(login.user, request.remote or "", f"{request.method} {path}")
         user, secret = _parse_authorization(request.headers.get("Authorization", ""))
         try:
             if secret:
                 login = await access.log_in(asked, login, user, secret)
+            elif not login.user:
+                login = Login(self.default_user)
             principal = access.authorize(asked._replace(user=login.user), self.needs(request.method, path))
         except Forbidden as error:
             if login.user:
@@ -184,7 +188,7 @@ class HttpGuard:
         return login
 
 
-def is_navigation(request: web.Request) -> bool:
+def is_navigation(request: web.BaseRequest) -> bool:
     """Returns True if a browser will display the response as a page.
 
     The check uses the `Sec-Fetch-Mode` header, which browsers send only over HTTPS and to localhost.
@@ -241,7 +245,7 @@ def _is_this_machine(host: str, transport: BaseTransport | None) -> bool:
     return address is not None and (address.is_loopback or address == _local_address(transport))
 
 
-def _is_local(request: web.Request) -> bool:
+def _is_local(request: web.BaseRequest) -> bool:
     """Returns whether the request originated on this machine and was not forwarded by a local reverse proxy."""
     remote, host = _address(request.remote or ""), _host_of(request.headers.get("Host", ""))
     if remote is None or not (remote.is_loopback or remote == _local_address(request.transport)):

@@ -19,7 +19,7 @@ from quorate.cluster.local.directory import (
     Directory,
     Settings,
     add_joining_node,
-    give_etcd_port,
+    give_service_port,
     new_node,
     process_state,
     remove_atomically,
@@ -190,6 +190,12 @@ class LocalCluster(Target):
         return [node.etcd for node in self.record.remaining.values() if node.etcd]
 
     @property
+    def dtm_urls(self) -> list[str]:
+        """The URLs that dtm's SDKs take, one for each node that serves dtm's protocol and has not been removed."""
+        scheme = "https" if self.credentials.authority else "http"
+        return [f"{scheme}://{address}/api/dtmsvr" for node in self.record.remaining.values() if (address := node.service_address("dtm"))]
+
+    @property
     def credentials(self) -> Credentials:
         """The administrator's credentials, to pass to `connect`. They are empty if the cluster does not use TLS."""
         return self.record.credentials
@@ -331,10 +337,17 @@ class LocalCluster(Target):
         Each node, including any that is added later, gets a loopback port that it keeps. See `etcd_endpoints`. The other settings of
         `services.etcd` are given like any setting, for example as `{"services": {"etcd": {"group": "kubernetes"}}}`.
         """
+        self._open_ports("etcd")
+
+    def enable_dtm(self) -> None:
+        """Makes every node serve dtm's HTTP protocol, which takes effect the next time each node starts. See `dtm_urls`."""
+        self._open_ports("dtm")
+
+    def _open_ports(self, service: str) -> None:
         with self._directory.changing() as record:
-            nodes = [node for node in record.nodes.values() if not node.etcd]
+            nodes = [node for node in record.nodes.values() if not node.service_address(service)]
             for node, port in zip(nodes, free_ports(len(nodes), self._directory.lock_path)):
-                give_etcd_port(node, port)
+                give_service_port(node, service, port)
 
     def add_node(self, settings: Settings | None = None) -> str:
         """Defines an additional node without starting it. Once started, the node waits to be added with `quorate member add`.

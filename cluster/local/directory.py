@@ -30,6 +30,7 @@ from quorate.inputs.values import merged
 from quorate.platforms import lock_file
 
 FORMAT = 1
+SERVICES_WITH_PORTS = ("etcd", "dtm")
 NODES_MAX = 15
 """The maximum number of nodes in a local cluster. More nodes would make a cluster slower but no safer. A typical cluster has an odd number
 of nodes, up to seven.
@@ -87,8 +88,16 @@ class NodeRecord:
     @property
     def etcd(self) -> str:
         """The address at which the node serves etcd's v3 API, as `host:port`, or an empty string if it does not serve that API."""
-        match self.settings.get("services"):
-            case {"etcd": {"listen": str(address)}}:
+        return self.service_address("etcd")
+
+    def service_address(self, service: str) -> str:
+        """Returns the `host:port` address of a service's own port, or an empty string if that port is off.
+
+        :meta private:
+        """
+        services = self.settings.get("services")
+        match services.get(service) if isinstance(services, Mapping) else None:
+            case {"listen": str(address)}:
                 return address
         return ""
 
@@ -382,9 +391,9 @@ def new_node(number: int, ports: Iterator[int], *, join: bool) -> NodeRecord:
     return NodeRecord(number, peer, client, http, join)
 
 
-def give_etcd_port(node: NodeRecord, port: int) -> None:
-    """Makes a node serve etcd's v3 API. The port is stored as a setting of the node, so older releases can still read cluster.json."""
-    node.settings = merged(node.settings, {"services": {"etcd": {"listen": f"127.0.0.1:{port}"}}})
+def give_service_port(node: NodeRecord, service: str, port: int) -> None:
+    """Makes a node open a service's own port. It is stored as a setting of the node, so older releases can still read cluster.json."""
+    node.settings = merged(node.settings, {"services": {service: {"listen": f"127.0.0.1:{port}"}}})
 
 
 def add_joining_node(record: ClusterRecord, settings: Settings, lock_path: Path) -> str:
@@ -400,8 +409,9 @@ def add_joining_node(record: ClusterRecord, settings: Settings, lock_path: Path)
     name = f"n{number}"
     record.nodes[name] = new_node(number, iter(free_ports(3, lock_path)), join=True)
     record.nodes[name].settings = dict(settings)
-    if any(node.etcd for node in record.nodes.values()) and not record.nodes[name].etcd:
-        give_etcd_port(record.nodes[name], *free_ports(1, lock_path))
+    for service in SERVICES_WITH_PORTS:
+        if any(node.service_address(service) for node in record.nodes.values()) and not record.nodes[name].service_address(service):
+            give_service_port(record.nodes[name], service, *free_ports(1, lock_path))
     return name
 
 

@@ -26,6 +26,7 @@ from quorate.cluster.wire.rpc import ServerConnection
 from quorate.errors import BadRequest
 from quorate.protocols.core import StateMachine
 lazy from quorate.cluster.config.settings import NodeConfig
+lazy from quorate.cluster.http.guard import HttpGuard
 lazy from quorate.cluster.peers.peers import PeerNetwork
 lazy from quorate.cluster.replica.replica import Replica
 lazy from quorate.cluster.security.access.control import AccessControl
@@ -130,6 +131,21 @@ class HostingNode(ABC):
             transport: The connection of the request. If it is given, the address at which the request arrived is accepted too.
         """
         return False
+
+    @property
+    def http_guard(self) -> HttpGuard:
+        """The checks that the node's HTTP port applies to a request.
+
+        :meta private:
+        """
+        return HttpGuard()
+
+    def service_of(self, group: str) -> Service:
+        """Returns the service that provides the group's state machine, or a base `Service` if no service provides it.
+
+        :meta private:
+        """
+        return Service(self, NoSettings())
 
     budgets: Budgets
     """The time and the memory that the clients of all ports share.

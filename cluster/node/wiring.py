@@ -14,6 +14,7 @@ from quorate import logs
 from quorate.clock import SkewedClock
 from quorate.cluster.alarms import Alarms
 from quorate.cluster.config.settings import TICK_MS, UNSAFE, GroupConfig, NodeConfig
+from quorate.cluster.http.guard import HttpGuard
 from quorate.cluster.node.addresses import AddressRecorder, announces_addresses
 from quorate.cluster.node.capacity.disk_reserve import DiskReserve, DiskSpace
 from quorate.cluster.node.capacity.quota import Quota, own_limit, own_memory_bytes, with_bounded_log
@@ -291,7 +292,11 @@ class WiredNode(ServingNode):
         return self.security.access
 
     def is_known_host(self, host_header: str, transport: asyncio.BaseTransport | None = None) -> bool:
-        return self.ports.http_guard.is_known_host(host_header, transport)
+        return self.http_guard.is_known_host(host_header, transport)
+
+    @property
+    def http_guard(self) -> HttpGuard:
+        return self.ports.http_guard
 
     def service_of(self, group: str) -> Service:
         machine = self.config.for_group(group).machine

@@ -214,7 +214,7 @@ async def _observe[T](callbacks: list[Callable[[], object]], value: Callable[[],
         callbacks.remove(called.set)
 
 
-async def call_locally(timeout: float, start: Callable[[Responder, int], None]) -> object:
+async def call_locally(timeout: float, start: Callable[[Responder, int], object]) -> object:
     """Sends a request to a local replica, and returns the result or raises the error.
 
     `start` submits the request. It is called with a `Responder` and a request id.

@@ -20,6 +20,7 @@ DEFAULTS = {
     "QUORATE_CONTROL": "8474",
     **{f"QUORATE_PORT_{number}": f"700{number}" for number in range(1, 6)},
     **{f"QUORATE_HTTP_PORT_{number}": f"720{number}" for number in range(1, 6)},
+    **{f"QUORATE_DTM_PORT_{number}": f"730{number}" for number in range(1, 6)},
     **{f"QUORATE_ETCD_PORT_{number}": port for number, port in enumerate(("2379", "22379", "32379", "24379", "25379"), 1)},
 }
 """The defaults in the Compose files of all variables but the engine, the size, and QUORATE_COMPILED, which only `--build` uses."""
@@ -38,6 +39,7 @@ def variables(nodes: Mapping[str, Container], proxy: Container | None) -> dict[s
         found[f"QUORATE_PORT_{name[1:]}"] = node.environment.get("QUORATE_CLIENT__ADVERTISE", "")
         found[f"QUORATE_HTTP_PORT_{name[1:]}"] = node.host_address("7201")
         found[f"QUORATE_ETCD_PORT_{name[1:]}"] = node.host_address("2379")
+        found[f"QUORATE_DTM_PORT_{name[1:]}"] = node.host_address("36789")
     values = {name: value if name == "QUORATE_IMAGE" else value.rpartition(":")[2] for name, value in found.items()}
     return {name: value for name, value in values.items() if name in DEFAULTS and value not in ("", os.environ.get(name) or DEFAULTS[name])}
 

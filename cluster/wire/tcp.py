@@ -275,10 +275,13 @@ def peer_name(transport: asyncio.BaseTransport | None) -> str:
 
 
 def set_keepalive(transport: asyncio.BaseTransport, after_s: int = KEEPALIVE_TIMEOUT_S) -> None:
+    """Applies `keep_alive` to the socket of a transport, if it has one."""
+    if (connection := transport.get_extra_info("socket")) is not None:
+        keep_alive(connection, after_s)
+
+
+def keep_alive(connection: socket.socket, after_s: int = KEEPALIVE_TIMEOUT_S) -> None:
     """Makes the kernel probe an idle connection, and close it once the peer has acknowledged nothing for about `after_s` seconds."""
-    connection = transport.get_extra_info("socket")
-    if connection is None:
-        return
     idle_s = min(after_s, KEEPALIVE_IDLE_S)
     interval_s = max(1, idle_s // PROBES_PER_IDLE_TIME)
     with suppress(OSError):  # The connection is already closed, and its owner is about to be notified.

@@ -5,9 +5,12 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
+from msgpack import unpackb
+
 from quorate.errors import BadRequest, own_refusal
 from quorate.text import storable
 from quorate.transactions.model.commands import (
+    AllowService,
     Begin,
     Decision,
     FindLabel,
@@ -60,6 +63,15 @@ class Reassignment(NamedTuple):
     waiting_count: int
     reassigned_count: int
     unfinished_count: int
+
+
+class AllowedService(NamedTuple):
+    """A service that the nodes may call. Its URL is given without credentials."""
+
+    name: str
+    url: str
+    is_configured: bool
+    """True if the service comes from the leader's setting instead of the stored list."""
 
 
 class Administration(CoordinatorLog):
@@ -202,6 +214,13 @@ class Administration(CoordinatorLog):
             assert isinstance(reply, list), reply
             reassigned.update(map(tuple, reply))
         return reassigned
+
+    async def services(self, *, timeout: float = CALL_TIMEOUT_S) -> list[AllowedService]:
+        return list(map(AllowedService._make, await self.call_leader("transactions_services", timeout=timeout)))
+
+    async def allow(self, name: str, url: str, *, timeout: float = CALL_TIMEOUT_S) -> None:
+        """Lets the nodes call a service at a base URL. An empty URL removes the service."""
+        AllowService(name, url).result(unpackb(await self.call_leader("transactions_allow", name, url, timeout=timeout)))
 
     async def commit_restored(self, gid: str, *, timeout: float = CALL_TIMEOUT_S) -> Outcome:
         """Commits a transaction that was undecided in a restored backup, and returns its outcome. Raises Refused for any other one."""

@@ -37,6 +37,11 @@ class Command(IntEnum):
     REPORT_RESULT = 22
     START_RUN_ONCE = 23
     SIGNAL_RUN_ONCE = 24
+    ALLOW_SERVICE = 25
+    DTM_REQUEST = 26
+    """This and the next command belong to dtm's protocol. See node/coordinator/dtm/records.py."""
+    REPORT_CALLS = 27
+    DECLARE_SAGAS = 28
 
 
 BATCH_PREFIX = bytes((0x92, Command.BATCH))
@@ -57,6 +62,7 @@ class Query(IntEnum):
     FIND_LABEL = 7
     RUN = 8
     RUNS = 9
+    DTM = 10
 
 
 # Rows
@@ -322,6 +328,17 @@ class StoreResult(Request[Done], tag=Command.STORE_RESULT):
     value: bytes
 
 
+class AllowService(Request[Done], tag=Command.ALLOW_SERVICE):
+    """Stores the base URL of a service that the nodes may call. An empty URL removes the service.
+
+    Only an operator may send it, so it is recognized by `ALLOW_PREFIX` alone, and never inside a batch.
+    """
+
+    name: str
+    url: str
+
+
+ALLOW_PREFIX = bytes((0x93, Command.ALLOW_SERVICE))
 FirstCommand = Begin | Lock | Commit | Decide
 AnyCommand = Identify | FirstCommand | Register | Finish | Expire | Resolve | Start | StoreResult
 

@@ -367,11 +367,15 @@ class CoordinatorLog:
         return command.result(row)
 
     async def _send(self, command: bytes, timeout: float) -> list[Any]:
-        reply = await self._client.call("transactions_write", command, timeout=timeout, repeatable=True)
+        reply = await self._call("transactions_write", command, timeout=timeout)
         if type(reply) is not bytes or reply[:1] != _DONE:
             raise BadRequest(f"invalid response from the coordinator: {reply!r:.100}")
         row: list[Any] = unpackb(reply[1:])
         return row
+
+    def _call(self, method: str, *params: object, timeout: float) -> Awaitable[Any]:
+        """Calls an idempotent method that the leader can also call on itself. See node/node_log.py."""
+        return self._client.call(method, *params, timeout=timeout, repeatable=True)
 
     async def ask[R: Record](self, query: Request[R], timeout: float) -> R:
         return query.result(unpackb(await self._client.query(pack(query.row), timeout=timeout)))

@@ -85,6 +85,7 @@ _OPEN, _RESOLVED = BranchState.OPEN, BranchState.RESOLVED
 """Aliases that avoid the enum lookup on a path that every node runs for every transaction."""
 _ENDED = {state: {done, BranchState.RESOLVED, BranchState.REFUSED} for state, done in AS_DECIDED.items()}
 _state_of = attrgetter("state")
+_PACKED_FALSE = b"\xc2"
 
 
 class Mode(IntEnum):
@@ -98,6 +99,23 @@ class Mode(IntEnum):
     """An HTTP service that the leader node calls back."""
     AT = 4
     """A database whose local transaction commits immediately and is rolled back from row images in the undo log."""
+    DTM = 5
+    """A step or branch of a transaction that was begun through dtm's protocol. Its URLs and payload are in a record of their own."""
+
+
+class CallbackOptions(NamedTuple):
+    """Specifies which callbacks a branch in the mode SERVICE needs. The log stores this record as the branch's details."""
+
+    is_tried: bool = True
+    """True if the node runs the try phase. If False, the committing client has already called the service, and the branch is treated as
+    having voted yes.
+    """
+    is_confirmed: bool = True
+    is_cancelled: bool = True
+
+    @classmethod
+    def of(cls, branch: Branch) -> CallbackOptions:
+        return cls(*unpackb(branch.details)) if branch.details else cls()
 
 
 Registration = tuple[str, int, str, str, bytes, bytes, str, str]
@@ -139,9 +157,14 @@ class Branch(NamedTuple):
     def is_undone_in_turn(self) -> bool:
         """True if later branches might depend on this one's changes, so that a rollback must undo those first.
 
-        An XA branch's changes are invisible, and the try phases of the mode SERVICE run concurrently.
+        An XA branch's changes are invisible.
         """
-        return self.mode in (Mode.AT, Mode.ACTION)
+        return self.mode != Mode.XA
+
+    @property
+    def is_tried_at_commit(self) -> bool:
+        """True if a node runs the try phase, which it does for all such branches at once, after every other branch has done its work."""
+        return self.mode == Mode.SERVICE and self.details[1:2] != _PACKED_FALSE
 
     def reassigned_to(self, owner: str) -> Branch:
         """Returns an action's branch in the form in which the leader sends it to the owner that an operator has chosen."""
@@ -162,6 +185,8 @@ registration: Callable[[Branch], Registration] = itemgetter(slice(8))
 """Returns the fields of a branch that are sent in a command."""
 
 
+DTM = "dtm "
+"""The prefix of the `worker` of a transaction that was begun through dtm's protocol. Its `trans_type` follows."""
 UNREPORTED_RESULT = b"\xc0"
 """The `details` of a durable saga's action whose worker has not reported a result, which its database may have. It decodes as None."""
 CALLER_GONE = "the process that began it is gone"
@@ -202,8 +227,9 @@ class TransactionRecord(NamedTuple):
         """The open branches that can be committed or rolled back now."""
         if self.state != State.ROLLED_BACK:
             return self.open_branches
-        latest = next((branch for branch in reversed(self.open_branches) if branch.is_undone_in_turn), None)
-        return tuple(branch for branch in self.open_branches if not branch.is_undone_in_turn or branch is latest)
+        in_turn = [branch for branch in self.open_branches if branch.is_undone_in_turn]
+        latest = [branch for branch in in_turn if branch.is_tried_at_commit] or in_turn[-1:]
+        return tuple(branch for branch in self.open_branches if not branch.is_undone_in_turn or branch in latest)
 
     @property
     def has_ended(self) -> bool:

@@ -14,6 +14,7 @@ from quorate.transactions.model.resources import TOPICS
 
 STATES = {State.ACTIVE: "undecided", State.COMMITTED: "committed", State.ROLLED_BACK: "rolled back"}
 BRANCH_STATES = {state: state.name.lower().replace("_", " ") for state in BranchState}
+WAITING_FOR_TURN = "waiting for its turn"
 REASSIGNMENT_ADVICE = re.compile(r"; (if \S+ is the same service, run `quorate transactions reassign [^`]+`)")
 """Finds each part of `reassignment_advice` in a reason. It has no field of its own, because older releases must be able to read reports."""
 
@@ -59,7 +60,7 @@ class UnfinishedTransaction(NamedTuple):
 
     @property
     def waits_for(self) -> str:
-        if self.transaction.state == State.ACTIVE:
+        if self.transaction.state == State.ACTIVE and not self.awaited:
             return f"{'an operator' if self.transaction.is_restored else 'its initiator'} to decide"
         return ", ".join(dict.fromkeys(each.participant for each in self.awaited))
 
@@ -67,7 +68,8 @@ class UnfinishedTransaction(NamedTuple):
     def reason(self) -> str:
         if self.transaction.is_restored:
             return self.transaction.reason
-        return "; ".join(dict.fromkeys(each.reason for each in self.awaited))
+        attempted = [each for each in self.awaited if each.error != WAITING_FOR_TURN]
+        return "; ".join(dict.fromkeys(each.reason for each in attempted or self.awaited))
 
     def as_json(self) -> dict[str, Any]:
         transaction = self.transaction
@@ -126,6 +128,8 @@ def participant(branch: Branch) -> str:
 
 def missing_process(branch: Branch) -> str:
     """Describes what a process must have in order to finish the branch, beyond its name. Returns an empty string if nothing is needed."""
+    if branch.mode == Mode.SERVICE:
+        return f"the nodes may not call the service; run `quorate transactions allow {branch.resource} URL`"
     if branch.mode != Mode.ACTION:
         return f"it needs the database with the identity {owner}" if (owner := owner_of(branch.resource)) else ""
     if not (owner := owner_of(branch.action)):

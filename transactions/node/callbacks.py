@@ -1,70 +1,39 @@
-"""Runs branches in HTTP services by calling the services from the nodes.
+"""Runs the branches of Quorate's own HTTP API by calling the services from the nodes.
 
 The try phase is `POST <service>/<action>`. It is followed by a request to the same path plus `/confirm` or `/cancel`.
 
-Invariant: a service is called only at its configured address, and redirects are not followed. Any call can be retried. The request headers
-identify the transaction and the branch.
+Invariant: a service is called only at the address that an operator has allowed. Any call can be retried. The request headers identify the
+transaction and the branch.
 """
 
 import asyncio
 import re
-import ssl
-from collections.abc import Callable, Iterable, Mapping
-from contextlib import AbstractAsyncContextManager
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import Enum
-from types import TracebackType
 from typing import NamedTuple
 
-from aiohttp import ClientError, ClientSession, ClientTimeout, DummyCookieJar, TCPConnector
-from msgpack import packb, unpackb
-
 from quorate.backoff import Backoff
-from quorate.cluster.client.client import TIMEOUT_S
-from quorate.cluster.node.member_client import MemberClient
-from quorate.cluster.node.services import HostingNode
-from quorate.cluster.security.tls.contexts import FileReloader, TlsFiles
-from quorate.cluster.security.tls.credentials import files_of
-from quorate.errors import QuorateError
-from quorate.tasks import cancel_all
-from quorate.transactions.model.administration import Administration
+from quorate.errors import BadRequest
+from quorate.transactions.model.commands import Finish, Report
 from quorate.transactions.model.header import HEADER, refused_of, votes_of
-from quorate.transactions.model.records import AS_DECIDED, GROUP, Branch, Mode, TransactionRecord
+from quorate.transactions.model.records import AS_DECIDED, Branch, CallbackOptions, Mode, TransactionRecord
+from quorate.transactions.node.allowed_services import AllowedServices
 from quorate.transactions.node.coordinator.driver import BranchOrder, ConnectedWorker, PhaseTwoDriver
+from quorate.transactions.node.groups import CALL_TIMEOUT_S
+from quorate.transactions.node.http_client import HttpClient, HttpRequest, NoResponse
+lazy from quorate.transactions.model.log import CoordinatorLog
 
 BRANCH_HEADER = "Quorate-Branch"
 ACTION = re.compile(r"[A-Za-z][A-Za-z0-9_-]{0,39}")
 """The pattern of an action name. It is a single path segment, so it cannot escape the service's base URL."""
 LEADER = "leader"
 """The worker id that is recorded for branches at HTTP services. It stands for whichever node is currently the leader."""
-CALL_TIMEOUT_S = 10.0
-"""The timeout of one call. A service that needs longer responds with HTTP status 425 and is called again."""
-CALLS_MAX = 64
-"""The maximum number of concurrent calls to one service, so that a slow service cannot exhaust this node's resources."""
+PHASE_TWO_TIMEOUT_S_MIN, PHASE_TWO_TIMEOUT_S_MAX = 10.0, 600.0
+"""A confirm or cancel call may take as long as the transaction's timeout, within these bounds, and is then repeated."""
 ATTEMPTS_MAX = 5
 """The maximum number of attempts at a try phase whose outcome is unknown. After that, the transaction is rolled back."""
 TRY_BACKOFF_S = Backoff(0.2, 2.0)
-RESPONSE_BYTES_MAX = 500
-"""The maximum number of bytes that are read from a response body, for use in error messages."""
-
-
-class CallbackOptions(NamedTuple):
-    """Specifies which callbacks a branch needs. The log stores this record as the branch's details."""
-
-    is_tried: bool = True
-    """True if the node runs the try phase. If False, the committing client has already called the service, and the branch is treated as
-    having voted yes.
-    """
-    is_confirmed: bool = True
-    is_cancelled: bool = True
-
-    def packed(self) -> bytes:
-        details: bytes = packb(self)
-        return details
-
-    @classmethod
-    def of(cls, branch: Branch) -> CallbackOptions:
-        return cls(*unpackb(branch.details)) if branch.details else cls()
 
 
 class ResponseKind(Enum):
@@ -97,59 +66,37 @@ class Votes:
 
 
 class Callbacks:
-    """The HTTP client with which one node calls the services. Leaving the `async with` block closes its connections."""
+    """Makes the try, confirm and cancel calls."""
 
-    def __init__(self, addresses: Mapping[str, str], tls: TlsFiles | None = None) -> None:
-        """Creates the client. With `tls`, it trusts the cluster's CA and presents the node's certificate to HTTPS services that request
-        one.
-        """
-        self._tls = FileReloader(tls, lambda files: files.load_into(ssl.create_default_context())) if tls else None
-        self._addresses = addresses
-        self._limits = {name: asyncio.Semaphore(CALLS_MAX) for name in addresses}
-        # Each service is limited by its semaphore. aiohttp's default limit of 100 connections is shared, so slow services would use it up.
-        self._session = ClientSession(
-            connector=TCPConnector(limit=0), timeout=ClientTimeout(total=CALL_TIMEOUT_S), cookie_jar=DummyCookieJar()
-        )
+    def __init__(self, allowed: AllowedServices, client: HttpClient) -> None:
+        self.allowed = allowed
+        self.client = client
 
-    async def __aenter__(self) -> Callbacks:
-        return self
-
-    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        await self._session.close()
-
-    async def call(self, gid: str, branch: Branch, step: str) -> ServiceResponse:
+    async def call(self, gid: str, branch: Branch, step: str, timeout_s: float) -> ServiceResponse:
         """Calls the service once. The `step` argument is "/confirm", "/cancel", or an empty string for the try phase."""
-        address = self._addresses.get(branch.resource)
-        if address is None:
-            return ServiceResponse(ResponseKind.UNKNOWN, f"service {branch.resource} is not in this node's configuration")
         if not ACTION.fullmatch(branch.action):
             return ServiceResponse(ResponseKind.UNKNOWN, f"{branch.action!r:.80} is not a valid action name")
         path = f"/{branch.action}{step}"
         headers = {HEADER: gid, BRANCH_HEADER: branch.id, "Content-Type": "application/json"}
         if branch.trace:
             headers["traceparent"] = branch.trace
-        context: ssl.SSLContext | bool = self._tls.current() if self._tls else True
+        await self.client.open()
         try:
-            async with (
-                self._limits[branch.resource],
-                self._session.post(address + path, data=branch.arguments, headers=headers, allow_redirects=False, ssl=context) as response,
-            ):
-                body = (await response.content.read(RESPONSE_BYTES_MAX)).decode("utf-8", "replace").strip()
-                header = response.headers.get(HEADER)
-                status, votes, refused = response.status, votes_of(gid, header), refused_of(gid, header)
-        except QuorateError as error:
+            url = self.allowed.url_of(branch.resource) + path
+            response = await self.client.send(HttpRequest(branch.resource, "POST", url, headers, branch.arguments, timeout_s))
+            votes, refused = votes_of(gid, response.vote), refused_of(gid, response.vote)
+        except BadRequest as error:
             return ServiceResponse(ResponseKind.UNKNOWN, f"service {branch.resource}: {error}")
-        except (ClientError, TimeoutError, OSError) as error:
-            what = "timed out" if isinstance(error, TimeoutError) else f"cannot be reached: {error}"
-            return ServiceResponse(ResponseKind.UNKNOWN, f"service {branch.resource} {what}")
-        reason = f"service {branch.resource} responded with {status} to POST {path}{f': {body}' if body else ''}"
-        if 200 <= status < 300:
+        except NoResponse as error:
+            return ServiceResponse(ResponseKind.UNKNOWN, str(error))
+        reason = f"service {branch.resource} responded with {response.status} to POST {path}{response.text and f': {response.text}'}"
+        if 200 <= response.status < 300:
             return (
                 ServiceResponse(ResponseKind.DONE, votes=votes, refused=refused)
                 if votes is not None
                 else ServiceResponse(ResponseKind.UNKNOWN, f"{reason}, but voted no", refused=refused)
             )
-        kind = {409: ResponseKind.REFUSED, 425: ResponseKind.WORKING}.get(status, ResponseKind.UNKNOWN)
+        kind = {409: ResponseKind.REFUSED, 425: ResponseKind.WORKING}.get(response.status, ResponseKind.UNKNOWN)
         return ServiceResponse(kind, reason, refused=refused)
 
     async def ask(self, transaction: TransactionRecord, *, left: float) -> Votes:
@@ -158,7 +105,7 @@ class Callbacks:
         tried = []
         for branch in transaction.open_branches:
             if branch.mode == Mode.SERVICE:
-                if CallbackOptions.of(branch).is_tried:
+                if branch.is_tried_at_commit:
                     tried.append(branch)
                 else:
                     votes.ready.append(branch.id)
@@ -177,7 +124,7 @@ class Callbacks:
         try:
             async with asyncio.timeout(left):
                 while True:
-                    result = await self.call(gid, branch, "")
+                    result = await self.call(gid, branch, "", left)
                     failure_count += result.kind is ResponseKind.UNKNOWN
                     if result.kind in (ResponseKind.DONE, ResponseKind.REFUSED) or failure_count >= ATTEMPTS_MAX:
                         return result
@@ -195,17 +142,30 @@ class LeaderWorker(ConnectedWorker):
 
 
 class ServiceFinisher:
-    """A worker of the driver that calls the confirm and cancel endpoints of services while this node is the leader."""
+    """A worker of the driver that calls the confirm and cancel endpoints of services while this node is the leader.
 
-    def __init__(self, services: Iterable[str], callbacks: Callbacks, driver: PhaseTwoDriver, log: Callable[[], Administration]) -> None:
+    `on_undone` receives the gid of a transaction whose next branch can be undone.
+    """
+
+    def __init__(
+        self, callbacks: Callbacks, driver: PhaseTwoDriver, log: Callable[[], CoordinatorLog], on_undone: Callable[[str], None]
+    ) -> None:
         self._callbacks = callbacks
         self._driver = driver
         self._log = log
+        self._on_undone = on_undone
         self._running: dict[tuple[str, str], asyncio.Task[None]] = {}
-        driver.on_worker(LeaderWorker(LEADER, frozenset(f"service:{name}" for name in services), self._begin, 0))
+        self.offer()
 
-    async def close(self) -> None:
-        await cancel_all(*self._running.values())
+    def offer(self) -> None:
+        """Registers with the driver for the services that are allowed now."""
+        self._driver.workers.pop(LEADER, None)
+        if capabilities := frozenset(f"service:{name}" for name in self._callbacks.allowed.urls()):
+            self._driver.on_worker(LeaderWorker(LEADER, capabilities, self._begin, 0))
+
+    def close(self) -> None:
+        for task in self._running.values():
+            task.cancel()
 
     def _begin(self, order: BranchOrder) -> None:
         """Starts confirming or cancelling a branch, unless that is already in progress."""
@@ -215,47 +175,24 @@ class ServiceFinisher:
             task.add_done_callback(lambda _: self._running.pop(key, None))
 
     async def _execute(self, order: BranchOrder) -> None:
-        gid, branch = order.transaction.gid, order.branch
+        transaction, branch = order
+        gid, state = transaction.gid, AS_DECIDED[transaction.state]
         try:
+            await self._callbacks.client.open()
             if self._log().is_unreported(gid, branch.id):
                 return
             options = CallbackOptions.of(branch)
             if options.is_confirmed if order.commit else options.is_cancelled:
-                result = await self._callbacks.call(gid, branch, "/confirm" if order.commit else "/cancel")
+                lasts_s = (transaction.deadline_ms - transaction.began_ms) / 1000
+                timeout_s = min(max(lasts_s, PHASE_TWO_TIMEOUT_S_MIN), PHASE_TWO_TIMEOUT_S_MAX)
+                result = await self._callbacks.call(gid, branch, "/confirm" if order.commit else "/cancel", timeout_s)
                 if result.kind is not ResponseKind.DONE:
                     self._driver.on_failed(gid, branch.id, result.reason)
                     return
-            self._log().finished(gid, branch.id, AS_DECIDED[order.transaction.state])
+            if order.commit:
+                self._log().finished(gid, branch.id, state)
+            else:  # The branch before this one is waiting for the report.
+                await self._log().write(Finish([Report(gid, branch.id, state, "")]), CALL_TIMEOUT_S)
+                self._on_undone(gid)
         except Exception as error:
             self._driver.on_failed(gid, branch.id, f"{type(error).__name__}: {error}")
-
-
-class NodeClients:
-    """Holds the two clients that a node uses: one for the coordinator's log, and one for the HTTP services. Each client is opened on first
-    use and closed when the node stops.
-    """
-
-    def __init__(self, node: HostingNode, services: Mapping[str, str]) -> None:
-        self._node = node
-        self._services = services
-        self._log: Administration | None = None
-        self._callbacks: Callbacks | None = None
-
-    def log(self) -> Administration:
-        """Returns the client of the coordinator's log. Raises Unavailable while this node does not know the cluster's members."""
-        if self._log is None:
-            client = MemberClient(self._node, GROUP, TIMEOUT_S, exactly_once=False)
-            self._node.start(_keep_open(client))
-            self._log = Administration(client)
-        return self._log
-
-    def callbacks(self) -> Callbacks:
-        if self._callbacks is None:
-            self._callbacks = Callbacks(self._services, files_of(self._node.credentials))
-            self._node.start(_keep_open(self._callbacks))
-        return self._callbacks
-
-
-async def _keep_open(connection: AbstractAsyncContextManager[object]) -> None:
-    async with connection:
-        await asyncio.Event().wait()

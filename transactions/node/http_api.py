@@ -1,49 +1,39 @@
 """The transactions API on the node's HTTP port, for clients in any language and for browsers.
 
-    GET  /transactions                  lists unfinished transactions, as HTML or JSON
-    POST /transactions                  begins a transaction
-    GET  /transactions/{gid}            returns its outcome
-    POST /transactions/{gid}/branches   registers a branch at a service
-    POST /transactions/{gid}/commit     runs the try phase of every branch, then decides
-    POST /transactions/{gid}/rollback   rolls it back
-
 Any node accepts requests, and writes go through the leader. Every request may be retried, even at another node. A repeated try phase uses
 the same branch id, and a transaction is decided only once.
 """
 
 import asyncio
 import json
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from operator import attrgetter
 from secrets import token_hex
 from typing import Any
 
 from aiohttp import web
-from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_validator
+from pydantic import ConfigDict, Field, field_validator
 
 from quorate.cluster.http.application import error_response
 from quorate.cluster.http.caller import current_caller
 from quorate.cluster.node.services import HostingNode
 from quorate.errors import BadRequest, QuorateError
-from quorate.inputs.files import decode_text
-from quorate.transactions.model.administration import UNDO_WAIT_S, OutcomeLookup
+from quorate.transactions.model.administration import UNDO_WAIT_S, Administration, OutcomeLookup
 from quorate.transactions.model.encoding import ResultTag
-from quorate.transactions.model.errors import Closed, DuplicateTransaction, Outcome
+from quorate.transactions.model.errors import DuplicateTransaction, Outcome
 from quorate.transactions.model.log import check_tag
 from quorate.transactions.model.owners import check_service
-from quorate.transactions.model.records import Branch, Mode, State, TransactionRecord, is_gid
+from quorate.transactions.model.records import Branch, CallbackOptions, Mode, State, TransactionRecord, is_gid, pack
 from quorate.transactions.model.resources import BRANCH_LENGTH_MAX
 from quorate.transactions.model.sagas.records import RunState
 from quorate.transactions.model.sagas.report import as_json
 from quorate.transactions.model.status_report import StatusReport
-from quorate.transactions.node.callbacks import ACTION, LEADER, CallbackOptions, NodeClients, Votes
+from quorate.transactions.node.callbacks import ACTION, LEADER, Callbacks, Votes
 from quorate.transactions.node.coordinator.unfinished import SHOWN_MAX, build_report, local_machine
-from quorate.transactions.node.settings import TransactionsSettings
+from quorate.transactions.node.openapi import Body, Document, Endpoint, Error, Responses
 from quorate.transactions.node.shown_errors import ShownErrors
 from quorate.units import parse_duration
 lazy from quorate.transactions.node.page import render
-
-Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 REQUEST_TIMEOUT_S = 5.0
 """The timeout of a request to the log."""
@@ -61,9 +51,7 @@ Retries continue even past the transaction's deadline, because the caller needs 
 """
 
 
-class BeginBody(BaseModel):
-    model_config = ConfigDict(extra="forbid")
-
+class BeginBody(Body):
     timeout: float = Field(default=30.0, gt=0, le=30 * 86_400, allow_inf_nan=False)
     """The number of seconds after which the transaction is rolled back if it is still undecided."""
     label: str | None = None
@@ -77,8 +65,8 @@ class BeginBody(BaseModel):
         return parse_duration(value)
 
 
-class RegisterBody(BaseModel):
-    model_config = ConfigDict(extra="forbid", populate_by_name=True)
+class RegisterBody(Body):
+    model_config = ConfigDict(populate_by_name=True)
 
     service: str
     action: str = Field(pattern=f"^{ACTION.pattern}$")
@@ -90,42 +78,72 @@ class RegisterBody(BaseModel):
     is_cancelled: bool = Field(default=True, alias="cancel")
 
 
-class CommitBody(BaseModel):
-    model_config = ConfigDict(extra="forbid")
-
+class CommitBody(Body):
     voted: list[str] = Field(default=[], max_length=100)
     """The branches that services have registered themselves, as named in their response headers."""
     refused: list[str] = Field(default=[], max_length=100)
     """The branches that those headers report as having had no effect."""
 
 
-class RollbackBody(BaseModel):
-    model_config = ConfigDict(extra="forbid")
-
+class RollbackBody(Body):
     reason: str = Field(default="rolled back by the caller", max_length=1_000)
+
+
+class Begun(Document):
+    gid: str
+    timeout: float
+
+
+class Registered(Document):
+    branch: str
+
+
+class Decided(Document):
+    gid: str
+    outcome: Outcome
+    reason: str
+
+
+class TransactionStatus(Decided):
+    finished: bool
+    """True if all branches have applied the outcome."""
+
+
+class Unfinished(Document):
+    total: int
+    transactions: list[dict[str, Any]]
 
 
 class HttpApi:
     """The HTTP handlers of one node."""
 
-    def __init__(self, node: HostingNode, settings: TransactionsSettings, connections: NodeClients) -> None:
+    def __init__(self, node: HostingNode, callbacks: Callbacks, log: Callable[[], Administration]) -> None:
         self._node = node
-        self._settings = settings
-        self._connections = connections
+        self._callbacks = callbacks
+        self._log = log
 
-    def routes(self) -> list[web.RouteDef]:
+    def endpoints(self) -> list[Endpoint]:
+        one = "/transactions/{gid}"
+        begun: Responses = {201: ("The transaction has begun.", [Begun]), 409: ("Another transaction has the idempotency key.", [Decided])}
+        registered: Responses = {201: ("The branch is registered.", [Registered]), 409: ("The transaction is decided or unknown.", [Error])}
+        decided: Responses = {
+            200: ("The transaction has the requested outcome.", [Decided]),
+            404: ("The coordinator has no record of the transaction.", [Decided]),
+            409: ("The transaction has another outcome, or cannot be decided through this API.", [Decided, Error]),
+        }
         return [
-            web.get("/transactions", self._list),
-            web.post("/transactions", self._with_conflicts(self._begin)),
-            web.get("/transactions/{gid}", self._show),
-            web.post("/transactions/{gid}/branches", self._with_conflicts(self._register)),
-            web.post("/transactions/{gid}/commit", self._with_conflicts(self._commit)),
-            web.post("/transactions/{gid}/rollback", self._with_conflicts(self._roll_back)),
+            Endpoint("GET", "/transactions", "listTransactions", self._list, None, {200: ("The most urgent ones.", [Unfinished])}),
+            Endpoint("POST", "/transactions", "begin", self._begin, BeginBody, begun),
+            Endpoint("GET", one, "getTransaction", self._show, None, {200: ("The outcome so far.", [TransactionStatus])}),
+            Endpoint("POST", f"{one}/branches", "registerBranch", self._register, RegisterBody, registered),
+            Endpoint("POST", f"{one}/commit", "commit", self._commit, CommitBody, decided),
+            Endpoint("POST", f"{one}/rollback", "rollback", self._roll_back, RollbackBody, decided),
         ]
 
     # Reading
 
     async def _list(self, request: web.Request) -> web.Response:
+        """Lists the unfinished transactions, as HTML for a browser."""
         is_page = "text/html" in request.headers.get("Accept", "")
         found, stale = await self._report(limit=SHOWN_ON_PAGE if is_page else SHOWN_MAX)
         headers = {"Vary": "Accept", "Cache-Control": "no-store"}
@@ -144,16 +162,17 @@ class HttpApi:
         """
         try:
             async with asyncio.timeout(REPORT_TIMEOUT_S):
-                return await self._connections.log().status(limit=limit, timeout=REPORT_TIMEOUT_S), ""
+                return await self._log().status(limit=limit, timeout=REPORT_TIMEOUT_S), ""
         except (QuorateError, TimeoutError) as error:
             here = build_report(local_machine(self._node), None, limit=limit, now_ms=0, unix_ms=self._node.unix_ms())
             return here, str(error) or "the request to the leader timed out"
 
     async def _show(self, request: web.Request) -> web.Response:
+        """Returns the outcome of a transaction."""
         gid = _gid(request)
-        run = await self._connections.log().run_of(gid, timeout=REQUEST_TIMEOUT_S)
+        run = await self._log().run_of(gid, timeout=REQUEST_TIMEOUT_S)
         known = await self._known(gid)
-        outcome = await self._connections.log().outcome_after(gid, known.outcome, wait_s=0)
+        outcome = await self._log().outcome_after(gid, known.outcome, wait_s=0)
         document: dict[str, object] = {
             "gid": gid,
             "outcome": outcome.value,
@@ -161,7 +180,7 @@ class HttpApi:
             "finished": known.tag == ResultTag.CLOSED,
         }
         if known.tag == ResultTag.OK:
-            found = await self._connections.log().status(gid=gid, limit=1, timeout=REQUEST_TIMEOUT_S)
+            found = await self._log().status(gid=gid, limit=1, timeout=REQUEST_TIMEOUT_S)
             document["label"] = found.labels.get(gid)
             for each in found.shown:
                 document |= {name: value for name, value in each.as_json().items() if name in ("deadline_ms", "branches", "awaited")}
@@ -174,40 +193,26 @@ class HttpApi:
 
     async def _known(self, gid: str) -> OutcomeLookup:
         """Looks up a transaction. Raises BadRequest if its outcome is no longer retained."""
-        known = await self._connections.log().known(gid, timeout=REQUEST_TIMEOUT_S)
+        known = await self._log().known(gid, timeout=REQUEST_TIMEOUT_S)
         if known.tag == ResultTag.FORGOTTEN:
             raise BadRequest(f"transaction {gid} is too old; its outcome is no longer retained")
         return known
 
     # Writing
 
-    def _with_conflicts(self, handler: Handler) -> Handler:
-        """Wraps a handler so that an attempt to change a decided transaction gets a 409 Conflict response."""
-
-        async def handle(request: web.Request) -> web.StreamResponse:
-            try:
-                return await handler(request)
-            except Closed as error:
-                return error_response(409, error.code, error.message)
-
-        return handle
-
-    async def _begin(self, request: web.Request) -> web.Response:
-        body = await _body(request, BeginBody)
+    async def _begin(self, request: web.Request, body: BeginBody) -> web.Response:
+        """Begins a transaction."""
         tags = {name: check_tag(text, name) for name, text in body.model_dump(exclude={"timeout", "service"}, exclude_none=True).items()}
         try:
-            gid = await self._connections.log().begin_without_caller(lasts=body.timeout, service=check_service(body.service), **tags)
+            gid = await self._log().begin_without_caller(lasts=body.timeout, service=check_service(body.service), **tags)
         except DuplicateTransaction as error:
             return web.json_response({"gid": error.gid, "outcome": error.outcome.value, "reason": error.message}, status=409)
         return web.json_response({"gid": gid, "timeout": body.timeout}, status=201, headers={"Location": f"/transactions/{gid}"})
 
-    async def _register(self, request: web.Request) -> web.Response:
-        gid, body = _gid(request), await _body(request, RegisterBody)
-        if body.service not in self._settings.services:
-            known = ", ".join(sorted(self._settings.services)) or "none"
-            raise BadRequest(
-                f"service {body.service!r:.80} is not listed in the setting services.transactions.services; configured services: {known}"
-            )
+    async def _register(self, request: web.Request, body: RegisterBody) -> web.Response:
+        """Registers a branch at a service."""
+        gid = _gid(request)
+        await self._callbacks.allowed.confirmed(lambda: self._callbacks.allowed.url_of(body.service))
         if body.is_tried and not body.is_cancelled:
             raise BadRequest(
                 "a branch with `try` must also have `cancel`, so that its effect can be compensated if another branch votes no"
@@ -219,20 +224,20 @@ class HttpApi:
         except ValueError:
             raise BadRequest("arguments must not contain infinity or NaN, which JSON does not support") from None
         trace = request.headers.get("traceparent", "")[:100]
-        branch = Branch(id, Mode.SERVICE, body.service, body.action, arguments, options.packed(), LEADER, trace)
-        await self._connections.log().register(gid, [branch], timeout=REQUEST_TIMEOUT_S)
-        transaction = await self._connections.log().show(gid, timeout=REQUEST_TIMEOUT_S) if body.branch else None
+        branch = Branch(id, Mode.SERVICE, body.service, body.action, arguments, pack(options), LEADER, trace)
+        await self._log().register(gid, [branch], timeout=REQUEST_TIMEOUT_S)
+        transaction = await self._log().show(gid, timeout=REQUEST_TIMEOUT_S) if body.branch else None
         # The log keeps the first branch with an id, and treats any other as a retry.
         if transaction is not None and any(each.id == id and not _is_same_call(each, branch) for each in transaction.branches):
             raise BadRequest(f"transaction {gid} already has a different branch with the id {id!r}; give each branch its own id")
         return web.json_response({"branch": id}, status=201)
 
-    async def _commit(self, request: web.Request) -> web.Response:
-        gid, body = _gid(request), await _body(request, CommitBody)
-        log = self._connections.log()
-        if (known := await self._known(gid)).outcome is Outcome.UNKNOWN:
-            return await self._outcome(gid, known.outcome, known.reason, wanted=Outcome.COMMITTED)
+    async def _commit(self, request: web.Request, body: CommitBody) -> web.Response:
+        """Runs the try phase of every branch that needs it, and then decides the transaction."""
+        gid, log = _gid(request), self._log()
         transaction = await log.show(gid, timeout=REQUEST_TIMEOUT_S)
+        if transaction is None and (known := await self._known(gid)).outcome is Outcome.UNKNOWN:
+            return await self._outcome(gid, known.outcome, known.reason, wanted=Outcome.COMMITTED)
         votes = Votes()
         if transaction is not None and transaction.state == State.ACTIVE:
             if transaction.is_restored:
@@ -250,19 +255,22 @@ class HttpApi:
             reason=votes.reason,
             timeout=DECIDE_TIMEOUT_S,
         )
+        if outcome is Outcome.COMMITTED and transaction is not None and len(votes.ready) == len(transaction.branches) > 0:
+            return web.json_response({"gid": gid, "outcome": outcome.value, "reason": reason})  # No service can contradict the decision.
         return await self._outcome(gid, outcome, reason, wanted=Outcome.COMMITTED)
 
     async def _ask(self, transaction: TransactionRecord) -> Votes:
         left = (transaction.deadline_ms - self._node.unix_ms()) / 1000
         if left <= 0:
             return Votes(reason="its deadline has passed")
-        return await self._connections.callbacks().ask(transaction, left=left)
+        return await self._callbacks.ask(transaction, left=left)
 
-    async def _roll_back(self, request: web.Request) -> web.Response:
-        gid, body = _gid(request), await _body(request, RollbackBody)
+    async def _roll_back(self, request: web.Request, body: RollbackBody) -> web.Response:
+        """Rolls a transaction back."""
+        gid = _gid(request)
         _, outcome, reason = await self._known(gid)
         if outcome is Outcome.UNDECIDED:  # A rollback of an unknown gid would be recorded, although that transaction may have committed.
-            outcome, reason = await self._connections.log().decide(gid, commit=False, reason=body.reason, timeout=DECIDE_TIMEOUT_S)
+            outcome, reason = await self._log().decide(gid, commit=False, reason=body.reason, timeout=DECIDE_TIMEOUT_S)
         return await self._outcome(gid, outcome, reason, wanted=Outcome.ROLLED_BACK)
 
     async def _outcome(self, gid: str, decision: Outcome, reason: str, *, wanted: Outcome) -> web.Response:
@@ -271,7 +279,7 @@ class HttpApi:
         The status is 409 if the outcome is mixed or the decision differs from the requested one (`wanted`), and 404 if there is none.
         Scripts can therefore check the status without parsing the body.
         """
-        outcome = await self._connections.log().outcome_after(gid, decision, wait_s=UNDO_WAIT_S)
+        outcome = await self._log().outcome_after(gid, decision, wait_s=UNDO_WAIT_S)
         status = 404 if decision is Outcome.UNKNOWN else 200 if decision is wanted and outcome is not Outcome.MIXED else 409
         return web.json_response({"gid": gid, "outcome": outcome.value, "reason": reason}, status=status)
 
@@ -286,16 +294,3 @@ def _gid(request: web.Request) -> str:
     if not is_gid(gid):
         raise BadRequest(f"a transaction id must be 32 hexadecimal digits, got {gid!r:.80}")
     return gid
-
-
-async def _body[B: BaseModel](request: web.Request, kind: type[B]) -> B:
-    """Parses and validates the request body. An empty body is treated as {}."""
-    try:
-        return kind.model_validate_json(decode_text(await request.read()).strip() or "{}")
-    except ValidationError as error:
-        first = error.errors()[0]
-        where = ".".join(map(str, first["loc"]))
-        message = first["msg"].removeprefix("Value error, ")
-        raise BadRequest(f"{where}: {message}" if where else message) from None
-    except ValueError as error:
-        raise BadRequest(f"invalid request body: {error}") from None

@@ -49,10 +49,10 @@ async def _horizon_ms(node: HostingNode, log: Replica, machine: CoordinatorMachi
 
 
 async def expire_idempotency_keys(node: HostingNode, log: Replica, machine: CoordinatorMachine) -> None:
-    """Keeps the log's clock running while there are idempotency keys to expire. Runs while this node is the coordinator's leader."""
+    """Keeps the log's clock running while there are idempotency keys or dtm's gids to expire. Runs on the coordinator's leader."""
     while True:
         await asyncio.sleep(TICK_INTERVAL_MS / 1000)
-        if machine.idempotency_keys.committed:
+        if machine.idempotency_keys.committed or any(machine.dtm.counts):
             await _tick(node, log)
 
 

@@ -7,11 +7,11 @@ import asyncio
 from contextlib import suppress
 
 from quorate.cluster.node.services import HostingNode
-from quorate.errors import BadRequest, QuorateError
+from quorate.errors import BadRequest, QuorateError, Unavailable
 from quorate.tasks import wait_until_set
 from quorate.transactions.model.encoding import slices, stamped
 from quorate.transactions.model.records import pack
-from quorate.transactions.model.sagas.commands import CONCURRENCY_MAX, SAGAS_MAX, PollResult, WakeRuns
+from quorate.transactions.model.sagas.commands import CONCURRENCY_MAX, SAGAS_MAX, DeclaredSaga, PollResult, WakeRuns
 from quorate.transactions.model.sagas.records import Run
 from quorate.transactions.node.coordinator.driver import PhaseTwoDriver
 from quorate.transactions.node.coordinator.log_clock import TICK_INTERVAL_MS
@@ -45,7 +45,17 @@ class SagaLeader:
         now_ms, unix_ms = self._node.clock.now_ms(), self._node.unix_ms()
         result = self.scheduler.on_poll(worker, limits, free_count, dict.fromkeys(gids), now_ms, unix_ms)
         self._plan()
-        return result
+        return result if limits.keys() <= self._runs.declared.keys() else result._replace(should_declare=True)
+
+    def find(self, name: str) -> DeclaredSaga | None:
+        """Returns the newest version of the saga `service/name` that a worker offers, or else the one that was declared last."""
+        known = [each for saga, each in self._runs.declared.items() if saga.startswith(f"{name}/")]
+        workers = self.scheduler.live_workers(self._node.clock.now_ms())
+        if offered := [each for each in known if self.scheduler.is_offered(each.saga)]:
+            return max(offered, key=lambda each: int(each.saga.rpartition("/")[2]))
+        if workers is None and len(known) > 1:
+            raise Unavailable(f"{self._node.name} has only just become the leader, and does not know the sagas' workers yet; retry")
+        return known[-1] if known else None
 
     def watch(self, process: str, gid: str) -> bool:
         """Arranges for a process to be notified once the run is settled. Returns False if the process must read the run instead."""

@@ -5,10 +5,8 @@ subscription to send commit and rollback orders, and to detect whether the proce
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping
-from contextlib import asynccontextmanager
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
-from importlib import import_module
 from typing import ClassVar
 
 from msgpack import packb
@@ -22,28 +20,38 @@ from quorate.cluster.replica.admission import Unpaced
 from quorate.cluster.replica.group_machine import GroupMachine
 from quorate.cluster.replicated_log import Consistency, client_is_too_old
 from quorate.cluster.wire.methods import Method
-from quorate.cluster.wire.permissions import ANY_USER, OPERATOR, Permission
+from quorate.cluster.wire.permissions import ANY_USER, OPERATOR, Permission, audited
 from quorate.cluster.wire.rpc import ServerConnection
-from quorate.errors import BadRequest, Overloaded, Unavailable
+from quorate.errors import BadRequest, Forbidden, Overloaded, Unavailable, own_refusal
 from quorate.protocols.shared import sessions
 from quorate.tasks import wait_until_set
+from quorate.transactions.model.commands import AllowService
 from quorate.transactions.model.encoding import stamped
 from quorate.transactions.model.records import GROUP, State
+from quorate.transactions.model.resources import check_name
 from quorate.transactions.model.sagas.status import SagaSummary
+from quorate.transactions.node.allowed_services import AllowedServices, without_password
+from quorate.transactions.node.callbacks import Callbacks, ServiceFinisher
 from quorate.transactions.node.coordinator.claims import ClaimTable
 from quorate.transactions.node.coordinator.driver import BranchOrder, ConnectedWorker, PhaseTwoDriver
-from quorate.transactions.node.coordinator.machine import CoordinatorMachine, extends_transaction, is_batch
+from quorate.transactions.node.coordinator.machine import CoordinatorMachine, extends_transaction, is_batch, needs_operator
 from quorate.transactions.node.coordinator.reassignment import reassign
 from quorate.transactions.node.coordinator.sagas import summary
 from quorate.transactions.node.coordinator.unfinished import build_report, local_machine, samples, status_line
-from quorate.transactions.node.groups import GroupWorker, expire, finish_prepared, roll_back_unknown
+from quorate.transactions.node.dtm.runner import DtmRunner
+from quorate.transactions.node.groups import CALL_TIMEOUT_S, GroupWorker, expire, finish_prepared, roll_back_unknown
+from quorate.transactions.node.http_client import HttpClient
 from quorate.transactions.node.permissions import PARTICIPANT, READER
 from quorate.transactions.node.retention import expire_idempotency_keys, horizon_except_runs
 from quorate.transactions.node.saga_service import SagaLeader
-from quorate.transactions.node.settings import TransactionsSettings
+from quorate.transactions.node.settings import TransactionsSettings, checked_address
 lazy from quorate.cluster.replica.replica import Replica
-lazy from quorate.transactions.node.callbacks import NodeClients, ServiceFinisher
+lazy from quorate.cluster.security.tls.credentials import files_of
+lazy from quorate.transactions.model.log import unfinished_upgrade
 lazy from quorate.transactions.node.http_api import HttpApi
+lazy from quorate.transactions.node.node_log import NodeLog
+lazy from quorate.transactions.node.openapi import OPENAPI_PATH, routes_of
+lazy from quorate.transactions.node.runs_api import RunsApi
 lazy from quorate.transactions.node.saga_page import route
 
 WAITING_MAX = 10_000
@@ -51,6 +59,7 @@ WAITING_MAX = 10_000
 WAIT_MS_MAX = 60_000
 CAPABILITIES_MAX = 50_000
 """The maximum number of capabilities of one process. It allows for a few thousand actions."""
+ONLY_THROUGH_ALLOW = "the list of allowed services can be changed only with `quorate transactions allow` and `disallow`"
 
 
 class TransactionsService(Service):
@@ -59,7 +68,7 @@ class TransactionsService(Service):
     name = "transactions"
     Settings = TransactionsSettings
     groups: ClassVar[tuple[str, ...]] = (GROUP,)
-    http_modules = ("quorate.transactions.node.http_api", "quorate.transactions.node.saga_page")
+    http_modules = tuple(f"quorate.transactions.node.{name}" for name in ("http_api", "node_log", "runs_api", "saga_page"))
 
     @classmethod
     def machine(cls) -> CoordinatorMachine:
@@ -69,13 +78,15 @@ class TransactionsService(Service):
         super().__init__(node, settings)
         assert isinstance(settings, TransactionsSettings), settings
         self.settings = settings
-        if settings.services:  # The leader calls them with aiohttp, whose import must not block a serving node.
-            import_module("quorate.transactions.node.callbacks")
+        allowed = AllowedServices(
+            settings.services, lambda: local_machine(node).services, lambda: node.replica(GROUP).barrier(timeout=CALL_TIMEOUT_S)
+        )
+        self.callbacks = Callbacks(allowed, HttpClient(node.start, lambda: files_of(node.credentials)))
         self.driver: PhaseTwoDriver | None = None
         """The driver, which exists only while this node is the leader."""
         self.sagas: SagaLeader | None = None
         self._claims = ClaimTable({})
-        self._connections: NodeClients | None = None
+        self._log: NodeLog | None = None
         self._waiting: dict[str, list[Callable[[], None]]] = {}
         """For each gid, the callbacks that respond to the requests that are waiting for its decision."""
         self._waiting_count = 0
@@ -86,12 +97,11 @@ class TransactionsService(Service):
         machine = local_machine(self.node)
         return machine.space.grants_overdraft(machine.runs, command, exceeded_count, self.node.unix_ms())
 
-    @property
-    def connections(self) -> NodeClients:
-        """Returns this node's clients for calling the coordinator's leader and the configured HTTP services."""
-        if self._connections is None:
-            self._connections = NodeClients(self.node, self.settings.services)
-        return self._connections
+    def log(self) -> NodeLog:
+        """Returns this node's client of the coordinator's log. Raises Unavailable while this node does not know the cluster's members."""
+        if self._log is None:
+            self._log = NodeLog(self.node, self.methods())
+        return self._log
 
     def methods(self) -> Mapping[str, Method]:
         return {
@@ -109,11 +119,20 @@ class TransactionsService(Service):
             "transactions_settled": Method(self._settled, (str, int), PARTICIPANT),
             "transactions_poll_runs": Method(self._poll_runs, (str, str, int, str), PARTICIPANT + READER),
             "transactions_watch_run": Method(self._watch_run, (str, str), PARTICIPANT),
+            "transactions_find_saga": Method(self._find_saga, (str,), PARTICIPANT),
             "transactions_sagas": Method(self._summarize_sagas, (), READER),
+            "transactions_services": Method(self._list_services, (), OPERATOR),
+            "transactions_allow": Method(self._allow, (str, str), _needs_to_allow),
         }
 
+    def needs_to_propose(self, replica: Replica, command: bytes) -> Iterable[Permission]:
+        if needs_operator(command):
+            raise Forbidden(ONLY_THROUGH_ALLOW)
+        return super().needs_to_propose(replica, command)
+
     def routes(self) -> Iterable[RouteDef]:
-        return [*HttpApi(self.node, self.settings, self.connections).routes(), route(self.node, self.connections.log)]
+        endpoints = [*HttpApi(self.node, self.callbacks, self.log).endpoints(), *RunsApi(self.node, self.log).endpoints()]
+        return [*routes_of(endpoints), route(self.node, self.log)]
 
     def hosts(self) -> Iterable[str]:
         return self.settings.hosts
@@ -125,7 +144,7 @@ class TransactionsService(Service):
         """
         if method == "POST":
             return PARTICIPANT
-        if path == summary.PAGE_PATH:
+        if path in (summary.PAGE_PATH, OPENAPI_PATH):
             return ANY_USER  # The page checks its own permissions, like the rest of the dashboard.
         return OPERATOR if path == "/transactions" else READER
 
@@ -157,6 +176,8 @@ class TransactionsService(Service):
         gets a response in this format.
         """
         entry = stamped(self.node.unix_ms(), command)
+        if needs_operator(entry):
+            raise Forbidden(ONLY_THROUGH_ALLOW)
         try:
             self.node.replica(GROUP).propose_for(connection, id, sessions.plain(entry), Unpaced.URGENT)
         except Overloaded as error:
@@ -164,6 +185,33 @@ class TransactionsService(Service):
                 raise
             # The client would retry the batch, which would delay the commands in it that must be accepted even if storage is full.
             raise BadRequest(f"the commands of this batch must be sent separately: {error.message}") from None
+
+    def _allow(self, connection: ServerConnection, id: int, name: str, url: str) -> None:
+        """Stores or, with an empty URL, removes a service. Responds like `_write`."""
+        machine = self._leading().machine
+        try:
+            command = AllowService(check_name(name, "service"), url and checked_address(url))
+        except ValueError as error:
+            raise BadRequest(str(error)) from None
+        if name in self.settings.services and (command.url or name not in machine.services):
+            raise own_refusal(f"service {name} is in the setting services.transactions.services; change it there, and restart the nodes")
+
+        async def store() -> bytes:
+            await _wait_for_version(replica := self.node.replica(GROUP))
+            if not machine.is_strict:
+                raise unfinished_upgrade("a stored list of services")
+            return await replica.propose(stamped(self.node.unix_ms(), packb(command.row)), timeout=CALL_TIMEOUT_S)
+
+        self.node.answer(connection, id, store())
+
+    def _list_services(self, connection: ServerConnection, id: int) -> None:
+        """Responds with the name and the URL of each allowed service, and whether it comes from the setting."""
+        allowed = self.callbacks.allowed
+
+        def rows() -> list[tuple[str, str, bool]]:
+            return [(name, without_password(url), name in allowed.configured) for name, url in sorted(allowed.urls().items())]
+
+        self.node.replica(GROUP).read_for(connection, id, rows, Consistency.LINEARIZABLE)
 
     def _work(self, connection: ServerConnection, id: int, number: int, worker_id: str, capabilities: list[str]) -> None:
         """Registers a process as a worker. The process then receives commit and rollback orders as notifications."""
@@ -231,11 +279,15 @@ class TransactionsService(Service):
         connection.reply(id, reassign(self._leading(), gids, old, new))
 
     def _settled(self, connection: ServerConnection, id: int, gid: str, timeout_ms: int) -> None:
-        """Responds once the transaction has been decided or the timeout has expired."""
+        """Responds once the transaction has been decided, or has ended if it belongs to dtm's protocol, or once the timeout has expired.
+
+        The response is the decision if the transaction has ended without an operator's help.
+        """
         machine = self._leading().machine
         transaction = machine.unfinished.get(gid)
-        if transaction is None or transaction.state != State.ACTIVE or self._waiting_count >= WAITING_MAX:
-            connection.reply(id, None)
+        is_settled = transaction is None or (transaction.state != State.ACTIVE and gid not in machine.dtm.unfinished)
+        if is_settled or self._waiting_count >= WAITING_MAX:
+            connection.reply(id, _plain_outcome(machine, gid))
             return
         self._waiting_count += 1
 
@@ -247,7 +299,7 @@ class TransactionsService(Service):
                     del self._waiting[gid]
                 self._waiting_count -= 1
                 timer.cancel()
-                connection.reply(id, None)
+                connection.reply(id, _plain_outcome(machine, gid))
 
         waiting = self._waiting.setdefault(gid, [])
         waiting.append(answer)
@@ -262,6 +314,11 @@ class TransactionsService(Service):
 
     def _watch_run(self, connection: ServerConnection, id: int, worker_id: str, gid: str) -> None:
         connection.reply(id, self._leading_sagas().watch(worker_id, gid))
+
+    def _find_saga(self, connection: ServerConnection, id: int, name: str) -> None:
+        if not self._leading().machine.is_strict:
+            raise unfinished_upgrade("starting a saga by its name")
+        connection.reply(id, self._leading_sagas().find(name))
 
     def _summarize_sagas(self, connection: ServerConnection, id: int) -> None:
         self._leading()
@@ -304,37 +361,42 @@ class TransactionsService(Service):
         self.sagas = SagaLeader(self.node, replica, driver)
         machine.runs.on_changed = self.sagas.on_changed
         scheduling = self.node.start(self.sagas.run())
+        finisher = ServiceFinisher(self.callbacks, driver, self.log, on_decided)
+        machine.on_services_changed = finisher.offer
+        dtm = DtmRunner(self.node, replica, driver, self.callbacks, self._on_settled)
+        machine.on_dtm_changed = dtm.on_changed
         try:
-            async with self._calling_services(driver):
-                async for _ in replica.changes():
-                    while (wait_ms := driver.wait_ms(self.node.clock.now_ms())) is not None:
-                        await wait_until_set(decided, wait_ms / 1000)
-                        decided.clear()
-                        groups.offer()
-                        due = driver.poll(self.node.clock.now_ms(), self.node.unix_ms())
-                        for worker, order in due.orders:
-                            worker.send(order)
-                        await expire(self.node, replica, due.expired)
+            async for _ in replica.changes():
+                while (wait_ms := driver.wait_ms(self.node.clock.now_ms())) is not None:
+                    await wait_until_set(decided, wait_ms / 1000)
+                    decided.clear()
+                    groups.offer()
+                    due = driver.poll(self.node.clock.now_ms(), self.node.unix_ms())
+                    for worker, order in due.orders:
+                        worker.send(order)
+                    for gid in due.dtm_gids:
+                        dtm.consider(gid)
+                    await expire(self.node, replica, due.expired)
         finally:
             looking.cancel()
             expiring.cancel()
             scheduling.cancel()
             machine.on_decided = machine.on_settled = machine.runs.on_changed = self.driver = self.sagas = None
+            machine.on_services_changed = machine.on_dtm_changed = None
+            finisher.close()
+            dtm.close()
             driver.workers.clear()  # This node's own workers refer to the driver, which is a reference cycle.
             for gid in list(self._waiting):
                 self._on_settled(gid)
 
-    @asynccontextmanager
-    async def _calling_services(self, driver: PhaseTwoDriver) -> AsyncIterator[None]:
-        """Makes this node confirm and cancel branches at the configured HTTP services until the `with` block exits."""
-        if not self.settings.services:
-            yield
-            return
-        finishing = ServiceFinisher(self.settings.services, self.connections.callbacks(), driver, self.connections.log)
-        try:
-            yield
-        finally:
-            await finishing.close()
+
+def _plain_outcome(machine: CoordinatorMachine, gid: str) -> State | None:
+    state = machine.outcomes.get(gid)
+    return None if state is None or machine.outcomes.flags(gid) else state
+
+
+def _needs_to_allow(name: str, url: str) -> Iterable[Permission]:
+    return audited(f"allow the service {name!r:.40} at {without_password(url)!r:.200}" if url else f"disallow the service {name!r:.40}")
 
 
 async def _wait_for_version(replica: Replica) -> None:

@@ -9,7 +9,7 @@ from quorate.cluster.node.engines import ENVELOPED_BYTES_MAX
 from quorate.cluster.node.rpc.batches import BatchService
 from quorate.cluster.node.rpc.log_permissions import LogPermissions
 from quorate.cluster.node.rpc.status_polls import StatusPolls
-from quorate.cluster.node.services import HostingNode, NoSettings, Service
+from quorate.cluster.node.services import HostingNode
 from quorate.cluster.peers.peers import PeerNetwork
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replica.request_handling import CHANGE_RETRY_S
@@ -32,10 +32,6 @@ class ServingNode(HostingNode):
     """A node that also reports its identity and status to clients."""
 
     config: NodeConfig
-
-    def service_of(self, group: str) -> Service:
-        """Returns the service that provides the group's state machine, or a base `Service` if no service provides it."""
-        return Service(self, NoSettings())
 
     @abstractmethod
     def identity(self) -> Mapping[str, object]: ...

@@ -19,7 +19,7 @@ import tomli_w
 
 from quorate.clock import monotonic, sleep_blocking
 from quorate.cluster.local import LocalCluster
-from quorate.cluster.local.directory import give_etcd_port, new_node, node_settings
+from quorate.cluster.local.directory import SERVICES_WITH_PORTS, give_service_port, new_node, node_settings
 from quorate.cluster.local.ports import free_ports
 from quorate.cluster.local.process import node_command, spawn
 from quorate.cluster.targets import ComposeCluster, Target
@@ -80,12 +80,12 @@ class _LocalDisks(Disks):
     @contextmanager
     def clone(self, name: str, copy: str) -> Iterator[CloneProcess]:
         data = Path(copy)
-        record, ports = self.cluster.record, iter(free_ports(4, data))
+        record, ports = self.cluster.record, iter(free_ports(3 + len(SERVICES_WITH_PORTS), data))
         original = record.nodes[name]
         clone = record.nodes[name] = new_node(original.number, ports, join=original.join)
         clone.settings = original.settings
-        if self.cluster.etcd_endpoints:
-            give_etcd_port(clone, next(ports))
+        for service in filter(original.service_address, SERVICES_WITH_PORTS):
+            give_service_port(clone, service, next(ports))
         config, log = data.with_name("clone.toml"), data.with_name("clone.log")
         config.write_text(tomli_w.dumps(node_settings(record, name, data)), "utf-8")
         with spawn(node_command(config, attached=True), log=log, directory=data.parent, attached=True, environment={}) as process:

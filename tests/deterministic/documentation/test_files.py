@@ -15,8 +15,9 @@ from tests.support.documentation.pages import PAGES, blocks, page
 from tests.support.documentation.tours import TOURS
 from tests.support.paths import ROOT
 
-DJANGO, ETCD, HISTORIES, LOCKS, SERVICES, TESTING, TRANSACTIONS = (
+DJANGO, DTM, ETCD, HISTORIES, LOCKS, SERVICES, TESTING, TRANSACTIONS = (
     "docs/guides/frameworks/django.md",
+    "docs/guides/transactions/dtm.md",
     "docs/guides/etcd.md",
     "docs/testing/history-checking.md",
     "docs/guides/locks.md",
@@ -27,7 +28,7 @@ DJANGO, ETCD, HISTORIES, LOCKS, SERVICES, TESTING, TRANSACTIONS = (
 """Pages whose examples have a test file of their own."""
 TUTORIAL, TRANSLATION = "docs/start/tutorial.md", "README.zh-CN.md"
 TESTED = {
-    "console": (TUTORIAL, TRANSLATION, *TOURS, *COMMANDS, *PROGRAMS, ETCD, HISTORIES, SERVICES, TRANSACTIONS),
+    "console": (TUTORIAL, TRANSLATION, *TOURS, *COMMANDS, *PROGRAMS, DTM, ETCD, HISTORIES, SERVICES, TRANSACTIONS),
     "python": (
         "docs/guides/lock-backends.md",
         "docs/operations/tracing.md",
@@ -43,6 +44,7 @@ TESTED = {
         TESTING,
     ),
     "toml": (
+        DTM,
         "docs/reference/configuration.md",
         "docs/operations/groups.md",
         "docs/testing/fault-proxy.md",
@@ -55,6 +57,8 @@ TESTED = {
     ),
     "yaml": ("docs/reference/chaos-scenarios.md", ETCD),
     "sql": ("docs/guides/lock-backends.md",),  # See test_sql_schemas.py.
+    "javascript": (DTM,),
+    "text": (DTM,),
     "json": ("docs/reference/history-format.md",),
     "scenario": ("docs/testing/scenarios.md", "docs/reference/scenario-language.md"),
     "mermaid": tuple(f"docs/internals/{name}.md" for name in ("transactions", "locks", "zab-and-raft")),  # See test_manual.py.

@@ -39,7 +39,7 @@ from quorate.transactions.model.topics.operations import Join
 from quorate.transactions.node.callbacks import Votes
 from quorate.transactions.node.coordinator.outcomes import RETAINED_MAX
 from quorate.transactions.node.http_api import HttpApi
-from quorate.transactions.node.settings import TransactionsSettings
+from quorate.transactions.node.openapi import routes_of
 from tests.deterministic.transactions.simulated_database import DATA, Key, Server, SimulatedDatabase, Write
 
 Fault = Callable[[], Awaitable[object]]
@@ -245,10 +245,8 @@ class Operator(Actor):
         self.log = Administration(self.client, self.make_id)
         host = world.cluster.hosts["n1"]
         node = SimpleNamespace(name=host.name, unix_ms=lambda: world.true_ms() + host.wall_clock_offset_ms)
-        connections = SimpleNamespace(log=lambda: self.log, callbacks=lambda: SimpleNamespace(ask=self._ask_no_service))
-        self._handlers = {
-            (route.method, route.path): route.handler for route in HttpApi(node, TransactionsSettings(), connections).routes()
-        }
+        api = HttpApi(node, SimpleNamespace(ask=self._ask_no_service), lambda: self.log)
+        self._handlers = {(route.method, route.path): route.handler for route in routes_of(api.endpoints())}
 
     async def _ask_no_service(self, transaction: object, *, left: float) -> Votes:
         return Votes()

@@ -97,7 +97,7 @@ async def test_an_undecided_transaction_is_cancelled_after_its_deadline(nodes: l
 
 
 BAD: list[tuple[str, Callable[[str], tuple[str, object]], str]] = [
-    ("a service that is not configured", lambda gid: (f"/{gid}/branches", RESERVE | {"service": "http://x"}), "configured services: stock"),
+    ("a service that is not configured", lambda gid: (f"/{gid}/branches", RESERVE | {"service": "http://x"}), "Allowed services: stock"),
     ("an action that leads elsewhere", lambda gid: (f"/{gid}/branches", RESERVE | {"action": "../admin"}), "action"),
     ("a field that does not exist", lambda gid: (f"/{gid}/branches", RESERVE | {"url": "http://x"}), "url"),
     ("a try without cancel", lambda gid: (f"/{gid}/branches", RESERVE | {"cancel": False}), "must also have `cancel`"),

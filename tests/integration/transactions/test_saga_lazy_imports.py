@@ -7,8 +7,8 @@ import pytest
 
 from quorate.errors import REGISTRY, BadRequest
 from quorate.transactions.application.sagas.failures import exception_of, pack_refusal
-from quorate.transactions.application.sagas.values import decode, encode
 from quorate.transactions.model.sagas.records import Step, StepKind, StepState
+from quorate.transactions.model.sagas.values import decode, encode
 
 CLASSES = """
 from dataclasses import dataclass

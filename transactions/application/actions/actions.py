@@ -30,7 +30,6 @@ from quorate.tasks import cancellation_count
 from quorate.transactions.application.actions.failures import Failure, failure_of
 from quorate.transactions.application.actions.functions import Function, as_function
 from quorate.transactions.application.actions.retries import RetryOptions, RetryPolicy, durable_policy
-from quorate.transactions.application.actions.values import pack_arguments, pack_value, unpack_value
 from quorate.transactions.application.actions.writes import note_inner_refusal, running_step
 from quorate.transactions.application.core.branches import Branches
 from quorate.transactions.application.core.current import detached
@@ -44,6 +43,7 @@ from quorate.transactions.model.log import unfinished_upgrade
 from quorate.transactions.model.owners import as_owner, handlers_of, owner_of, plain_name
 from quorate.transactions.model.records import UNREPORTED_RESULT, Branch, BranchState
 from quorate.transactions.model.resources import BranchId, LocalResource, Operation, check_name
+from quorate.transactions.model.values import pack_arguments, pack_value, unpack_value
 
 Handler = Callable[..., object]
 

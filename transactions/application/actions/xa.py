@@ -8,10 +8,10 @@ from quorate.errors import BadRequest
 from quorate.tasks import run_in_context
 from quorate.transactions.application.actions.actions import Action, Handler
 from quorate.transactions.application.actions.functions import Function
-from quorate.transactions.application.actions.values import pack_value
 from quorate.transactions.application.core.host import ActionHost
 from quorate.transactions.application.core.scopes import Child
 from quorate.transactions.model.errors import RolledBack
+from quorate.transactions.model.values import pack_value
 
 OpenSession = Callable[[], AbstractAsyncContextManager[object]]
 

@@ -23,13 +23,13 @@ from quorate.inputs.arguments import require
 from quorate.transactions.application.outbox.message import SIGNAL_TOPIC, START_TOPIC, MessageRejected, OutboxMessage, new_id
 from quorate.transactions.application.outbox.store import ClaimedMessage, OutboxStore
 from quorate.transactions.application.sagas.api import Saga, SagaRun
-from quorate.transactions.application.sagas.values import decode, fingerprint, send_signal
 from quorate.transactions.model.encoding import MALFORMED, Refusal
 from quorate.transactions.model.errors import Closed, UnknownRun
 from quorate.transactions.model.log import unfinished_upgrade
 from quorate.transactions.model.records import pack
 from quorate.transactions.model.sagas.commands import SendSignal, SignalRun, StartRun
 from quorate.transactions.model.sagas.log import SagaLog
+from quorate.transactions.model.sagas.values import decode, fingerprint, send_signal
 
 CONTENT_TYPE = "application/vnd.quorate.command"
 SagaCommand = StartRun | SignalRun | SendSignal

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cached_property, partial
-from inspect import Signature
+from inspect import Parameter, Signature
 from typing import Any, Concatenate, NoReturn, cast, overload
 
 from quorate import tracing
@@ -13,16 +13,14 @@ from quorate.inputs.arguments import check_number, require
 from quorate.inputs.signatures import signature_of
 from quorate.transactions.application.actions.actions import CompensableAction
 from quorate.transactions.application.actions.functions import Function, as_function
-from quorate.transactions.application.actions.values import pack_value
 from quorate.transactions.application.sagas.execution import Execution
 from quorate.transactions.application.sagas.registry import SagaRegistry
-from quorate.transactions.application.sagas.values import decode, encode, fingerprint, send_signal, signal_command
 from quorate.transactions.application.sagas.worker import Declaration
 from quorate.transactions.model.errors import Mixed, RolledBack
 from quorate.transactions.model.log import TEXT_LENGTH_MAX, check_tag
 from quorate.transactions.model.records import COMMITTED, TIMEOUT_MS_MAX, TIMEOUT_MS_MIN
 from quorate.transactions.model.resources import check_name
-from quorate.transactions.model.sagas.commands import Intervention, SendSignal, SignalRun, StartRun
+from quorate.transactions.model.sagas.commands import DeclaredSaga, Intervention, SendSignal, SignalRun, StartRun
 from quorate.transactions.model.sagas.records import (
     DEFAULT_RETENTION_MS,
     DURATION_MS_MAX,
@@ -33,6 +31,8 @@ from quorate.transactions.model.sagas.records import (
     StepKind,
 )
 from quorate.transactions.model.sagas.status import SagaStatus, status_of
+from quorate.transactions.model.sagas.values import decode, encode, fingerprint, send_signal, signal_command
+from quorate.transactions.model.values import pack_value
 
 DEFAULT_DURATION_S = TIMEOUT_MS_MAX / 1000
 """The default timeout of a run and of a wait, and the longest retention, which is 30 days."""
@@ -47,6 +47,19 @@ def _seconds(argument: str, value: float, minimum: float = 0, maximum: float = D
 def _delay_s(argument: str, value: float) -> float:
     check_number(value, argument)
     return _seconds(argument, max(0, value))  # The time until a date that has just passed is negative.
+
+
+def _describe_parameter(parameter: Parameter) -> str:
+    """See `DeclaredSaga.parameters`."""
+    is_optional = parameter.default is not Parameter.empty
+    match parameter.kind:
+        case Parameter.VAR_KEYWORD:
+            return "**"
+        case Parameter.VAR_POSITIONAL:
+            return ""
+        case Parameter.POSITIONAL_ONLY:
+            return "" if is_optional else "/"
+    return parameter.name + "=" * is_optional
 
 
 class SagaContext:
@@ -321,7 +334,7 @@ class Saga[**P, T]:
         is_awaitable = isinstance(function, Function) or self._function.is_async
         require(is_awaitable, f"the saga {name}", "an `async def` function, unless it is declared with quorate.sync", function)
         self._registry = registry
-        registry.declare(name, version, Declaration(self._call, concurrency or 0))
+        registry.declare(name, version, Declaration(self._call, concurrency or 0, self._describe))
 
     def __repr__(self) -> str:
         return f"<Saga {self.name} version {self.version}>"
@@ -383,6 +396,14 @@ class Saga[**P, T]:
     @cached_property
     def _signature(self) -> Signature:
         return signature_of(partial(self._function.declared, None))
+
+    def _describe(self) -> DeclaredSaga:
+        try:
+            parameters = " ".join(filter(None, map(_describe_parameter, self._signature.parameters.values())))
+        except TypeError, ValueError:  # A decorator adapts the arguments.
+            parameters = "**"
+        saga = f"{self._registry.service}/{self.name}/{self.version}"
+        return DeclaredSaga(saga, self._timeout_ms, self._retention_ms, parameters if len(parameters) <= TEXT_LENGTH_MAX else "**")
 
     def _fingerprint_by_name(self, key: str, args: Sequence[object], kwargs: Mapping[str, object]) -> bytes:
         """Identifies a start however its arguments are passed. Defaults are left out, because another version may have other ones."""

@@ -24,12 +24,12 @@ from quorate.transactions.application.core.scopes import Scope
 from quorate.transactions.application.core.write_rights import StepWrites
 from quorate.transactions.application.sagas.failures import pack_failure, pack_refusal
 from quorate.transactions.application.sagas.journal import Journal, describe
-from quorate.transactions.application.sagas.values import decode, encode
 from quorate.transactions.model.errors import error_text
 from quorate.transactions.model.records import TIMEOUT_MS_MAX, Branch
 from quorate.transactions.model.resources import BranchId
 from quorate.transactions.model.sagas.commands import EventKind
 from quorate.transactions.model.sagas.records import ACCOUNTED, ISOLATED_COUNT, Step, StepState
+from quorate.transactions.model.sagas.values import decode, encode
 
 DATABASE_BACKOFF_S = Backoff(0.2, DURABLE_BACKOFF_S_MAX, jitter=0.9)
 """The backoff of a database action. Without jitter, transactions that have conflicted would meet again."""

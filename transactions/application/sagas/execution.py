@@ -33,13 +33,13 @@ from quorate.transactions.application.sagas.attempts import (
 )
 from quorate.transactions.application.sagas.failures import exception_of, unpack_failure
 from quorate.transactions.application.sagas.journal import Journal, Suspended
-from quorate.transactions.application.sagas.values import decode, encode, is_equal
 from quorate.transactions.model.errors import StepFailed, UnknownRun, error_text
 from quorate.transactions.model.owners import handlers_of, owner_of, plain_name
 from quorate.transactions.model.records import TIMEOUT_MS_MAX, Branch, pack
 from quorate.transactions.model.sagas.commands import EventKind, StartRun
 from quorate.transactions.model.sagas.log import SagaLog
 from quorate.transactions.model.sagas.records import RESTARTING, SEPARATOR, Run, Step, StepKind, StepState
+from quorate.transactions.model.sagas.values import decode, encode, is_equal
 
 UNREACHABLE_DELAY_S = 5.0
 """How long a run waits if its worker cannot reach the database of the next action, or of an outbox."""

@@ -5,11 +5,11 @@ from typing import NamedTuple
 
 from quorate.errors import REGISTRY, BadRequest, Refused
 from quorate.logs import warn_once
-from quorate.transactions.application.actions.values import TYPED, finish_lazy_import
-from quorate.transactions.application.sagas.values import decode, encode
 from quorate.transactions.model.errors import StepFailed
 from quorate.transactions.model.owners import plain_name
 from quorate.transactions.model.sagas.records import Step, StepState
+from quorate.transactions.model.sagas.values import decode, encode
+from quorate.transactions.model.values import TYPED, finish_lazy_import
 
 PREFIX = TYPED * 2
 """The prefix of a failed step's value. An older release cannot decode it, and so declines the run instead of taking it for a result."""

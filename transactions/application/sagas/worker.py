@@ -21,7 +21,18 @@ from quorate.transactions.application.core.participants import Participants
 from quorate.transactions.application.core.worker import HEARTBEAT_INTERVAL_S
 from quorate.transactions.application.sagas.execution import Execution, RelaySignals, SagaFunction
 from quorate.transactions.model.errors import error_text
-from quorate.transactions.model.sagas.commands import CONCURRENCY_MAX, LATE, LINGERING, Accepted, ClaimLimitedRun, ClaimRun, Offer, StartRun
+from quorate.transactions.model.sagas.commands import (
+    CONCURRENCY_MAX,
+    LATE,
+    LINGERING,
+    Accepted,
+    ClaimLimitedRun,
+    ClaimRun,
+    DeclaredSaga,
+    DeclareSagas,
+    Offer,
+    StartRun,
+)
 from quorate.transactions.model.sagas.log import SagaLog
 from quorate.transactions.model.sagas.records import Run, RunState
 
@@ -41,6 +52,7 @@ class Declaration(NamedTuple):
     function: SagaFunction
     limit: int
     """The maximum number of the saga's runs that all workers execute at once, or 0 if there is none."""
+    describe: Callable[[], DeclaredSaga]
 
 
 @dataclass(slots=True, eq=False)
@@ -79,6 +91,7 @@ class SagaWorker:
         """The gids of such slots whose threads have ended, for as long as `LateSteps` has their steps."""
         self._has_backlog = True
         """True if runs may be waiting for a slot, which new runs must not overtake. It is also True until a poll has been answered."""
+        self._has_declared = False
         self._context = copy_context()
         self._tasks = BackgroundTasks()
         self.should_poll = asyncio.Event()
@@ -129,6 +142,16 @@ class SagaWorker:
             if self._free_count and offer.gid not in self._slots:
                 self._slots[offer.gid] = Slot()
                 self._spawn(offer.gid, self._claim(offer))
+        if result.should_declare or not self._has_declared:
+            await self._declare()
+
+    async def _declare(self) -> None:
+        """Lets other programs start this worker's sagas by name. After a failure, the next poll tries again."""
+        if self._log.is_strict:
+            declared = [self._sagas[saga].describe() for saga in sorted(self._sagas, key=lambda saga: int(saga.rpartition("/")[2]))]
+            with suppress(QuorateError):
+                await self._log.write(DeclareSagas(declared))
+                self._has_declared = True
 
     async def _claim(self, offer: Offer) -> None:
         claim = offer.gid, self._id, offer.epoch, offer.sequence

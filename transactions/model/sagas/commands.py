@@ -85,6 +85,19 @@ class PollResult(NamedTuple):
     revoked: Sequence[str]
     """The gids in the poll whose functions the worker may no longer continue."""
     has_backlog: bool
+    should_declare: bool = False
+    """True if the log lacks the declaration of one of the worker's sagas."""
+
+
+class DeclaredSaga(NamedTuple):
+    """What a program that does not have a saga's code needs in order to start it."""
+
+    saga: str
+    """See `Run.saga`."""
+    timeout_ms: int
+    retention_ms: int
+    parameters: str
+    """The names, separated by spaces. An optional one ends with "=". "**" accepts any name, and "/" is a parameter without a name."""
 
 
 class Intervention(IntEnum):
@@ -253,9 +266,15 @@ class ForgetRuns(Request[Forgot], tag=Command.FORGET_RUNS):
     age_ms: int
 
 
+class DeclareSagas(Request[Done], tag=Command.DECLARE_SAGAS):
+    """Stores the declarations of a worker's sagas, with the newest version of each last."""
+
+    sagas: Sequence[Item[DeclaredSaga]]
+
+
 WorkflowCommand = ClaimLimitedRun | SendSignal | ReportResult
 """The commands that need `WORKFLOW_VERSION`."""
-StrictCommand = StartRunOnce | SignalRunOnce
+StrictCommand = StartRunOnce | SignalRunOnce | DeclareSagas
 """The commands that need `STRICT_VERSION`."""
 SignalCommand = SignalRun | SendSignal | SignalRunOnce
 RunCommand = StartRun | ClaimRun | AdvanceRun | WakeRuns | SignalRun | InterveneInRun | ForgetRuns | WorkflowCommand | StrictCommand

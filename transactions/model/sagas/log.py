@@ -37,7 +37,7 @@ class SagaLog:
             raise unfinished_upgrade(feature)
 
     async def write[R: Record](self, command: Request[R]) -> R:
-        return await _if_supported(self.log.write(command, self._timeout))
+        return await if_supported(self.log.write(command, self._timeout))
 
     async def check_readable(self) -> None:
         """Raises Forbidden if this process may not read runs. If the cluster cannot say, the leader refuses its polls instead."""
@@ -58,7 +58,7 @@ class SagaLog:
 
     async def get(self, run: str, *, with_values: bool = False) -> Run:
         """Reads a run. Like the other methods, it raises UnknownRun if there is no such run."""
-        found = await _if_supported(self.log.ask(commands.GetRun(run, with_values), self._timeout))
+        found = await if_supported(self.log.ask(commands.GetRun(run, with_values), self._timeout))
         if not found.runs:
             raise _unknown(run)
         return found.runs[0]
@@ -69,7 +69,7 @@ class SagaLog:
         """Returns the oldest matching runs, each with only its last step."""
         found: list[Run] = []
         query = commands.ListRuns(key_prefix, list(states), only_failing, "", limit, version, action)
-        while query.limit > 0 and (page := (await _if_supported(self.log.ask(query, self._timeout))).runs):
+        while query.limit > 0 and (page := (await if_supported(self.log.ask(query, self._timeout))).runs):
             found += page
             query.after, query.limit = page[-1].gid, limit - len(found)
         return found
@@ -81,7 +81,7 @@ class SagaLog:
     async def signal(self, command: commands.SignalCommand, is_equal: Callable[[bytes, bytes], bool] = bytes.__eq__) -> None:
         """Raises Closed unless the run has the signal afterwards."""
         feature = "a signal with an ID" if isinstance(command, SendSignal) else "durable sagas"
-        result: object = await _if_supported(self.log.write(command, self._timeout), feature)
+        result: object = await if_supported(self.log.write(command, self._timeout), feature)
         if isinstance(result, Full):
             raise Overloaded(f"run {command.run} has no room for another signal; retry when it has read some")
         if isinstance(result, OtherValue):
@@ -103,15 +103,22 @@ class SagaLog:
     async def poll(self, worker: str, sagas: Iterable[str], free_count: int, executing: Iterable[str]) -> PollResult:
         """Each of `sagas` is a `Run.saga`, followed by `=` and its limit if it has one."""
         parameters = worker, " ".join(sagas), free_count, " ".join(executing)
-        offers, revoked, has_backlog, *_ = await self.log.call_leader("transactions_poll_runs", *parameters, urgent=True)
-        return PollResult(offers, revoked, has_backlog)
+        reply = await self.log.call_leader("transactions_poll_runs", *parameters, urgent=True)
+        return PollResult(*reply[: len(PollResult._fields)])
+
+    async def declaration(self, service: str, name: str) -> commands.DeclaredSaga:
+        """Returns the version of a saga that is started by name. Raises UnknownRun if no worker has ever declared the saga."""
+        if (row := await self.log.call_leader("transactions_find_saga", f"{service}/{name}", timeout=self._timeout)) is None:
+            raise UnknownRun(f"no process of the service {service!r:.80} has called `run_sagas` with a saga named {name!r:.80}")
+        return commands.DeclaredSaga(*row[: len(commands.DeclaredSaga._fields)])
 
     async def watch(self, gid: str) -> bool:
         """Returns True if the run is not settled yet, and the leader will notify this process when it is."""
         return bool(await self.log.call_leader("transactions_watch_run", self.log.worker, gid))
 
 
-async def _if_supported[R: Record](request: Awaitable[R], feature: str = "durable sagas") -> R:
+async def if_supported[R: Record](request: Awaitable[R], feature: str = "durable sagas") -> R:
+    """Awaits a request, and names the feature if the cluster's log predates it."""
     try:
         return await request
     except BadRequest as error:

@@ -123,6 +123,8 @@ class DriverWork:
 
     orders: list[tuple[ConnectedWorker, BranchOrder]] = field(default_factory=list)
     expired: list[Expiry] = field(default_factory=list)
+    dtm_gids: list[str] = field(default_factory=list)
+    """The transactions of dtm's protocol, which have their own order of calls and their own kinds of timeouts."""
 
 
 class PhaseTwoDriver:
@@ -176,7 +178,7 @@ class PhaseTwoDriver:
         needed = f"database:{database}"
         if gid:
             transaction = self.machine.unfinished.get(gid)
-            branches = transaction.open_branches if transaction is not None and transaction.state != ACTIVE else ()
+            branches = () if transaction is None else self.awaited_branches(transaction)
             chosen = [branch for branch in branches if not database or plain_name(capability(branch)) == needed]
             for branch in chosen:
                 if (attempts := self.attempts(gid, branch.id)) is not None:
@@ -191,6 +193,14 @@ class PhaseTwoDriver:
                 yield
         return count
 
+    def awaited_branches(self, transaction: TransactionRecord) -> tuple[Branch, ...]:
+        """Returns the open branches of a decided transaction, or the calls that are under way for an undecided one of dtm's protocol."""
+        if transaction.state != ACTIVE:
+            return transaction.open_branches
+        if (record := self.machine.dtm.unfinished.get(transaction.gid)) is None:
+            return ()
+        return tuple(each for each in (record.check_back, *transaction.branches) if self.attempts(transaction.gid, each.id) is not None)
+
     def reassign(self, gid: str, branch: str, owner: str) -> None:
         """Lets another owner finish a branch. Repeating the call keeps the branch's backoff and its last error."""
         if (attempts := self.attempts(gid, branch)) is None or attempts.owner != owner:
@@ -203,6 +213,20 @@ class PhaseTwoDriver:
 
     def attempts(self, gid: str, branch: str) -> RetryState | None:
         return self._attempts.get(gid, {}).get(branch)
+
+    def begin_attempt(self, gid: str, branch: Branch) -> RetryState:
+        """Counts an attempt. The caller sets the time of the next one."""
+        attempts = self._attempts.setdefault(gid, {}).setdefault(branch.id, RetryState())
+        attempts.count += 1
+        attempts.reset_count = self._reset_count(capability(branch))
+        return attempts
+
+    def forget_attempts(self, gid: str, branch: str) -> None:
+        self._attempts.get(gid, {}).pop(branch, None)
+
+    def is_due(self, gid: str, branch: Branch, now_ms: int) -> bool:
+        attempts = self.attempts(gid, branch.id)
+        return attempts is None or attempts.next_ms <= now_ms or self.is_backoff_reset(branch, attempts)
 
     def is_backoff_reset(self, branch: Branch, attempts: RetryState) -> bool:
         """Returns True if the next scan of the branch retries it, regardless of `attempts.next_ms`."""
@@ -245,8 +269,10 @@ class PhaseTwoDriver:
             if transaction is None or transaction.is_restored:
                 continue
             caller = self.workers.get(transaction.worker)
-            if transaction.state == ACTIVE:
-                if self._deadline_ms(transaction, now_ms, unix_ms) <= now_ms:
+            if gid in self.machine.dtm.unfinished:
+                due.dtm_gids.append(gid)
+            elif transaction.state == ACTIVE:
+                if self.deadline_ms(transaction, now_ms, unix_ms) <= now_ms:
                     due.expired.append(Expiry(transaction.gid, "" if transaction.deadline_ms <= unix_ms else OVERDUE))
                 elif transaction.worker and caller is None and self._had_time(transaction, now_ms, unix_ms):
                     due.expired.append(Expiry(transaction.gid, transaction.worker))
@@ -266,7 +292,7 @@ class PhaseTwoDriver:
             found += islice(self._left, SCANNED_MAX - len(found))
         return found
 
-    def _deadline_ms(self, transaction: TransactionRecord, now_ms: int, unix_ms: int) -> int:
+    def deadline_ms(self, transaction: TransactionRecord, now_ms: int, unix_ms: int) -> int:
         """Returns the deadline on the monotonic clock. The wall clock is consulted once, and cannot add to the transaction's timeout."""
         return self._deadlines.setdefault(transaction.gid, now_ms + transaction.deadline_ms - max(unix_ms, transaction.began_ms))
 

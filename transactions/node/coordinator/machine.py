@@ -17,8 +17,10 @@ from quorate.protocols.core.machine import ExtendedMachine, MachineHooks, public
 from quorate.steps import Steps, finished
 from quorate.transactions.model import commands
 from quorate.transactions.model.commands import (
+    ALLOW_PREFIX,
     BATCH_COUNT_MAX,
     BATCH_PREFIX,
+    AllowService,
     AnyCommand,
     AnyQuery,
     Command,
@@ -44,13 +46,24 @@ from quorate.transactions.model.encoding import (
     slices,
 )
 from quorate.transactions.model.records import KEYS_MAX, TransactionRecord, pack, unscoped
-from quorate.transactions.model.sagas.commands import GetRun, ListRuns, RunCommand, RunQuery, Runs, StrictCommand, WorkflowCommand
+from quorate.transactions.model.sagas.commands import (
+    DeclaredSaga,
+    GetRun,
+    ListRuns,
+    RunCommand,
+    RunQuery,
+    Runs,
+    StrictCommand,
+    WorkflowCommand,
+)
 from quorate.transactions.model.sagas.records import SAGA_VERSION, STRICT_VERSION, WORKFLOW_VERSION, Run
 from quorate.transactions.node.coordinator.decisions import BRANCHES_MAX, CLOCK_VERSION, memory_bytes
+from quorate.transactions.node.coordinator.dtm.decisions import DtmDecisions
+from quorate.transactions.node.coordinator.dtm.records import DtmCommand, DtmRequest, GetDtm, Operation, ReportCalls
+from quorate.transactions.node.coordinator.dtm.table import DtmTable
 from quorate.transactions.node.coordinator.idempotency import KEY_BYTES, IdempotencyKeys
 from quorate.transactions.node.coordinator.outcomes import Outcomes, packed_slices
 from quorate.transactions.node.coordinator.row_locks import RowLocks
-from quorate.transactions.node.coordinator.sagas.decisions import SagaDecisions
 from quorate.transactions.node.coordinator.sagas.space import Space
 from quorate.transactions.node.coordinator.sagas.table import RunTable
 
@@ -69,7 +82,8 @@ If the transactions have large arguments, an unsplit slice could take most of a 
 """
 SNAPSHOT_VERSION = 6
 """The latest snapshot format. Format 2 added row locks, format 3 the clock, labels and idempotency keys, format 4 durable sagas,
-format 5 their steps and fields of `WORKFLOW_VERSION`, and format 6 their digests and fields of `STRICT_VERSION`.
+format 5 their steps and fields of `WORKFLOW_VERSION`, and format 6 their digests and fields of `STRICT_VERSION`, their declarations,
+the allowed services and dtm's transactions.
 
 The oldest format that can hold the state is written, so that older releases can read the snapshot until an upgrade is finished.
 """
@@ -77,6 +91,8 @@ BATCH_VERSION = 1
 """The version of the coordinator's commands that introduced batches. The next one is `CLOCK_VERSION`."""
 KEYS_SHOWN = 3
 """The number of row keys of each branch that are shown to operators."""
+SERVICES_MAX = 1_000
+"""The maximum number of stored services. Each URL in a request of dtm's protocol is compared with those of its host."""
 ROW_LOCK_BYTES = 260
 """The estimated memory that one row lock takes."""
 SMALL_COMMAND_BYTES = 1_024
@@ -90,19 +106,20 @@ _VERSIONS: Mapping[int, int] = {
     **dict.fromkeys((Command.START, Command.STORE_RESULT), CLOCK_VERSION),
     **dict.fromkeys(by_tag(RunCommand), SAGA_VERSION),
     **dict.fromkeys(by_tag(WorkflowCommand), WORKFLOW_VERSION),
-    **dict.fromkeys(by_tag(StrictCommand), STRICT_VERSION),
+    **dict.fromkeys(by_tag(StrictCommand | DtmCommand | AllowService), STRICT_VERSION),
 }
-_COMMANDS: Mapping[int | None, Mapping[int, type[AnyCommand | RunCommand]]] = {
-    version: {tag: kind for tag, kind in by_tag(AnyCommand | RunCommand).items() if version is None or _VERSIONS.get(tag, 0) <= version}
+ParticipantCommand = AnyCommand | RunCommand | DtmCommand
+_COMMANDS: Mapping[int | None, Mapping[int, type[ParticipantCommand]]] = {
+    version: {tag: kind for tag, kind in by_tag(ParticipantCommand).items() if version is None or _VERSIONS.get(tag, 0) <= version}
     for version in (None, *range(STRICT_VERSION + 1))
 }
 """The commands that each version of the log accepts, by tag."""
 _FIRST_COMMANDS: Mapping[int, type[FirstCommand]] = by_tag(FirstCommand)
-_QUERIES: Mapping[int, type[AnyQuery | RunQuery]] = by_tag(AnyQuery | RunQuery)
+_QUERIES: Mapping[int, type[AnyQuery | RunQuery | GetDtm]] = by_tag(AnyQuery | RunQuery | GetDtm)
 
 
 class SnapshotHeader(NamedTuple):
-    """The header record of a snapshot. Slices of transactions, outcomes, row locks, labels, idempotency keys, runs and digests follow."""
+    """The header of a snapshot. Slices of transactions, outcomes, row locks, labels, keys, runs, digests and the rest follow."""
 
     version: int
     id: str
@@ -119,6 +136,9 @@ class SnapshotHeader(NamedTuple):
     """The number of runs of durable sagas. Format 3 ends before this field."""
     digest_bytes: int = 0
     """The size of the digests of starts and signals. Format 5 ends before this field."""
+    services: Mapping[str, str] = frozendict()
+    dtm_counts: Sequence[int] = ()
+    declared_count: int = 0
 
     def in_oldest_format(self) -> tuple[object, ...]:
         if self.version == SNAPSHOT_VERSION:
@@ -131,6 +151,11 @@ class SnapshotHeader(NamedTuple):
 def is_batch(command: bytes) -> bool:
     """Returns whether a command, which is prefixed with the leader's time, is a batch of commands."""
     return command.startswith(BATCH_PREFIX, STAMP.size)
+
+
+def needs_operator(command: bytes) -> bool:
+    """Returns whether a command, which is prefixed with the leader's time, changes the list of allowed services."""
+    return command.startswith(ALLOW_PREFIX, STAMP.size)
 
 
 def _invalid(problem: Exception) -> tuple[object, ...]:
@@ -146,7 +171,7 @@ def extends_transaction(command: bytes) -> bool:
     return False
 
 
-class CoordinatorMachine(SagaDecisions, ExtendedMachine):
+class CoordinatorMachine(DtmDecisions, ExtendedMachine):
     """One replica of the coordinator."""
 
     state_hash_version = 1
@@ -157,6 +182,9 @@ class CoordinatorMachine(SagaDecisions, ExtendedMachine):
         super().__init__()
         self.space = Space()
         """The leader's admission of runs while storage is full. It is not replicated."""
+        self.services: Mapping[str, str] = {}
+        """The base URLs of the services that operators have allowed, by name. The mapping is replaced instead of modified."""
+        self.on_services_changed: Callable[[], None] | None = None
 
     # Commands
 
@@ -201,7 +229,21 @@ class CoordinatorMachine(SagaDecisions, ExtendedMachine):
                 if len(entry.data) > SMALL_BYTES_MAX:  # Decisions that are made in one step share the work of phase two.
                     yield
             return pack((ResultTag.OK, results))
+        if needs_operator(entry.data) and self.is_strict:
+            return pack(self._allow_service(*row[1:]).row)
         return pack((yield from self._execute(now_ms, row)))
+
+    def _allow_service(self, name: object, url: object) -> Done | Rejected:
+        if type(name) is not str or type(url) is not str:
+            return Rejected("the name and the URL of a service must be strings")
+        services = {each: address for each, address in sorted({**self.services, name: url}.items()) if address}
+        if len(services) > SERVICES_MAX:
+            return Rejected(f"at most {SERVICES_MAX} services can be allowed; remove one with `quorate transactions disallow`")
+        self.mark_strict()
+        self.services = services
+        if self.on_services_changed is not None:
+            self.on_services_changed()
+        return Done()
 
     def _execute(self, now_ms: int, row: Any) -> Steps[tuple[object, ...]]:
         try:
@@ -216,7 +258,7 @@ class CoordinatorMachine(SagaDecisions, ExtendedMachine):
         self._releases.clear()
         return result
 
-    def _carry_out(self, now_ms: int, command: AnyCommand | RunCommand, *, is_new: bool = False) -> Steps[tuple[object, ...]]:
+    def _carry_out(self, now_ms: int, command: ParticipantCommand, *, is_new: bool = False) -> Steps[tuple[object, ...]]:
         match command:
             case commands.Decide():
                 return command.reply(self.decide(now_ms, command, is_new=is_new))
@@ -240,6 +282,10 @@ class CoordinatorMachine(SagaDecisions, ExtendedMachine):
                 return command.reply(self.store_result(command))
             case commands.Identify():
                 return command.reply(self.identify(now_ms, command))
+            case DtmRequest():
+                return command.reply(self.request(now_ms, command))
+            case ReportCalls():
+                return command.reply(self.report_calls(now_ms, command))
             case _:
                 return (yield from self.change_run(now_ms, command))
 
@@ -265,6 +311,8 @@ class CoordinatorMachine(SagaDecisions, ExtendedMachine):
             return len(command) > SMALL_COMMAND_BYTES
         try:
             row = unpackb(command[STAMP.size :])
+            if row[0] == Command.DTM_REQUEST:
+                return len(command) > SMALL_COMMAND_BYTES if row[1] == Operation.REGISTER else self.dtm.find(row[2]) is None
             tag = (row[-1] if row[0] == Command.START else row)[0]
             return tag in (Command.BEGIN, Command.LOCK, Command.START_RUN, Command.START_RUN_ONCE) or self.space.is_needed(self.runs, row)
         except (*MALFORMED, LookupError, Refusal):
@@ -275,7 +323,7 @@ class CoordinatorMachine(SagaDecisions, ExtendedMachine):
         them to free space.
         """
         indexes_bytes = ROW_LOCK_BYTES * len(self.locks) + KEY_BYTES * len(self.idempotency_keys) + self.runs.digests.memory_bytes
-        return MemoryUse(self._unfinished_bytes + self.runs.memory_bytes + indexes_bytes)
+        return MemoryUse(self._unfinished_bytes + self.runs.memory_bytes + self.dtm.memory_bytes + indexes_bytes)
 
     # Queries
 
@@ -300,7 +348,7 @@ class CoordinatorMachine(SagaDecisions, ExtendedMachine):
                 return pack(query.reply(conflict))
         return pack(query.reply(Done()))
 
-    def _answer(self, query: AnyQuery | GetRun | None) -> tuple[object, ...]:
+    def _answer(self, query: AnyQuery | GetRun | GetDtm | None) -> tuple[object, ...]:
         match query:
             case commands.GetOutcome():
                 return query.reply(self.outcome(query.gid))
@@ -309,6 +357,8 @@ class CoordinatorMachine(SagaDecisions, ExtendedMachine):
             case GetRun():
                 run = self.runs.find(query.run)
                 return _runs_row([] if run is None else [run if query.with_values else run.without_values()])
+            case GetDtm():
+                return query.reply(self.get_dtm(query.name))
             case commands.ListUnfinished():
                 later = nsmallest(min(query.limit, LIST_ITEMS_MAX), (gid for gid in self.unfinished if gid > query.after))
                 return query.reply(ListResult(list(page_of((self.unfinished[gid] for gid in later), memory_bytes, LIST_BYTES_MAX))))
@@ -333,11 +383,13 @@ class CoordinatorMachine(SagaDecisions, ExtendedMachine):
         keys, runs = self.idempotency_keys.copy(), list(self.runs)
         digests, digest_bytes = list(self.runs.digests.rows()), self.runs.digests.memory_bytes
         version = SNAPSHOT_VERSION if self.runs.is_strict else 5 if self.runs.has_workflows else 4
+        dtm_counts, encode_dtm = self.dtm.counts, self.dtm.freeze()
+        services, declared = self.services, list(self.runs.declared.values())
 
         def encode() -> Iterator[bytes]:
             counts = len(unfinished), outcomes.forgotten_ms, len(outcomes), len(locks.branches)
             header = SnapshotHeader(version, id, *counts, outcomes.clock_row, len(outcomes.labels), len(keys), len(runs), digest_bytes)
-            yield packb(header.in_oldest_format())
+            yield packb(header._replace(services=services, dtm_counts=dtm_counts, declared_count=len(declared)).in_oldest_format())
             for start in range(0, len(unfinished), SLICE_ITEMS):
                 yield from _packed_in_chunks(unfinished[start : start + SLICE_ITEMS])
             yield from outcomes.encode(SLICE_ITEMS)
@@ -347,6 +399,8 @@ class CoordinatorMachine(SagaDecisions, ExtendedMachine):
             for start in range(0, len(runs), SLICE_RUNS):
                 yield from _packed_in_chunks([run.in_oldest_format() for run in runs[start : start + SLICE_RUNS]])
             yield from map(packb, digests)
+            yield from encode_dtm()
+            yield from packed_slices(declared, SLICE_ITEMS)
 
         return encode
 
@@ -391,6 +445,13 @@ class CoordinatorMachine(SagaDecisions, ExtendedMachine):
         while runs.digests.memory_bytes < header.digest_bytes:
             runs.digests.extend(*next(stream))
             yield
+        dtm = DtmTable()
+        yield from dtm.restore(stream, *header.dtm_counts)
+        while len(runs.declared) < header.declared_count:
+            for row in next(stream):
+                runs.declare(DeclaredSaga(*row))
+            yield
+        self.dtm, self.services = dtm, dict(header.services)
         self.id, self.unfinished, self.outcomes, self.locks, self.runs = header.id, unfinished, outcomes, locks, runs
         self._unfinished_bytes, self.idempotency_keys, self._releases = unfinished_bytes, idempotency_keys, []
 

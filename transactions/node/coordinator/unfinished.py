@@ -14,6 +14,7 @@ from quorate.cluster.http.samples import Sample
 from quorate.cluster.node.services import HostingNode, StatusLine
 from quorate.transactions.model.records import GROUP, Branch, BranchState, Mode, State, TransactionRecord, capability
 from quorate.transactions.model.status_report import (
+    WAITING_FOR_TURN,
     PendingBranch,
     StatusReport,
     UnfinishedTransaction,
@@ -22,6 +23,7 @@ from quorate.transactions.model.status_report import (
     reassignment_advice,
 )
 from quorate.transactions.node.coordinator.driver import HEARTBEAT_TIMEOUT_MS, PhaseTwoDriver
+from quorate.transactions.node.coordinator.dtm.records import DONE
 from quorate.transactions.node.coordinator.machine import CoordinatorMachine
 from quorate.transactions.node.coordinator.reassignment import Successors
 from quorate.units import format_duration
@@ -104,7 +106,15 @@ def _unfinished(
         for branch in transaction.branches:
             if branch.state in (BranchState.OPEN, BranchState.HEURISTIC):
                 awaited.append(_pending_branch(transaction.gid, branch, driver, successors, now_ms, unix_ms))
+    elif driver is not None:
+        awaited += (
+            _pending_branch(transaction.gid, each, driver, successors, now_ms, unix_ms) for each in driver.awaited_branches(transaction)
+        )
     bare = tuple(branch._replace(arguments=b"", details=b"") for branch in transaction.branches)
+    if driver is not None and transaction.state == State.ACTIVE and (record := driver.machine.dtm.unfinished.get(transaction.gid)):
+        bare = tuple(
+            each._replace(note="its action has succeeded" * (bits & DONE)) for each, bits in zip(bare, record.progress, strict=True)
+        )
     return UnfinishedTransaction(transaction._replace(branches=bare), tuple(awaited))
 
 
@@ -116,6 +126,12 @@ def _pending_branch(
         return PendingBranch(branch.id, participant(branch), True, 0, 0, 0, cause)
     attempts = driver.attempts(gid, branch.id) if driver is not None else None
     worker_count = len(driver.capable_workers(driver.as_assigned(gid, branch))) if driver is not None else None
+    if branch.mode == Mode.DTM:  # The leader makes the attempt even if the service is not allowed, and then reports that as its error.
+        worker_count = None if driver is None else 1
+        if driver is not None and attempts is None:
+            due_ms = _work_began_ms(driver.machine, driver.machine.unfinished[gid])
+            wait = (due_ms, "waiting for the message's delay") if due_ms > unix_ms else (0, WAITING_FOR_TURN)
+            return PendingBranch(branch.id, participant(branch), False, 1, 0, *wait)
     if worker_count == 0:
         missing = missing_process(branch) + reassignment_advice(branch, successors.of(branch))
         return PendingBranch(branch.id, participant(branch), False, 0, attempts.count if attempts else 0, 0, missing)
@@ -131,7 +147,7 @@ def _ownerless(driver: PhaseTwoDriver | None, unix_ms: int) -> list[Branch]:
         return []
     needed: defaultdict[str, list[Branch]] = defaultdict(list)
     for transaction in decided(driver.machine):
-        if abs(unix_ms - transaction.decided_ms) >= HEARTBEAT_TIMEOUT_MS:
+        if abs(unix_ms - transaction.decided_ms) >= HEARTBEAT_TIMEOUT_MS and transaction.gid not in driver.machine.dtm.unfinished:
             for branch in transaction.open_branches:
                 needed[capability(driver.as_assigned(transaction.gid, branch))].append(branch)
     for capabilities in {worker.capabilities for worker in driver.workers.values() if worker.lost_ms is None} if needed else ():
@@ -140,15 +156,23 @@ def _ownerless(driver: PhaseTwoDriver | None, unix_ms: int) -> list[Branch]:
     return list(chain.from_iterable(needed.values()))
 
 
+def _delay_ms(machine: CoordinatorMachine, transaction: TransactionRecord) -> int:
+    return record.options.delay_ms if (record := machine.dtm.unfinished.get(transaction.gid)) is not None else 0
+
+
+def _work_began_ms(machine: CoordinatorMachine, transaction: TransactionRecord) -> int:
+    """Returns when a transaction's age begins. The sleep of a durable saga and the delay of a message must not make it look overdue."""
+    return transaction.decided_ms if transaction.gid in machine.runs.unfinished else transaction.began_ms + _delay_ms(machine, transaction)
+
+
 def samples(machine: CoordinatorMachine, driver: PhaseTwoDriver | None, unix_ms: int) -> Iterator[Sample]:
     """Yields the metrics. Branches are counted only in the oldest EXAMINED_MAX decided transactions."""
     unfinished = machine.unfinished.values()
     by_state = Counter(map(_state_of, unfinished))
-    first = next(iter(unfinished), None)
     for state, label in LABELS.items():
         yield _gauge("unfinished", by_state[state], {"state": label})
-    # The run of a durable saga may have slept for days, which must not make its second phase look overdue.
-    since_ms = unix_ms if first is None else first.decided_ms if first.gid in machine.runs.unfinished else first.began_ms
+    starts_ms = (_work_began_ms(machine, each) for each in islice(unfinished, EXAMINED_MAX))
+    since_ms = next((start_ms for start_ms in starts_ms if start_ms <= unix_ms), unix_ms)
     yield _gauge("oldest_unfinished_seconds", max(0, unix_ms - since_ms) / 1000)
     branches = [branch for transaction in decided(machine) for branch in transaction.branches]
     awaited = Counter(participant(branch) for branch in branches if branch.state == BranchState.OPEN)
@@ -167,7 +191,7 @@ def status_line(machine: CoordinatorMachine, driver: PhaseTwoDriver | None, unix
     first = next(iter(machine.unfinished.values()), None)
     if first is None:
         return StatusLine("Transactions", "none unfinished", path="/transactions")
-    since_ms = max((abs(unix_ms - transaction.decided_ms) for transaction in decided(machine)), default=0)
+    since_ms = max((abs(unix_ms - each.decided_ms) - _delay_ms(machine, each) for each in decided(machine)), default=0)
     how = f"{len(machine.unfinished):,} unfinished, the oldest began {format_duration(max(0, unix_ms - first.began_ms))} ago"
     if ownerless := _ownerless(driver, unix_ms):
         how += f"; no connected process can finish {len(ownerless):,} of their branches"

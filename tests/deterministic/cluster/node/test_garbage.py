@@ -17,7 +17,8 @@ from quorate.testkit.node_simulator.cluster import quiet_cluster
 from quorate.testkit.node_simulator.settings import RunSettings
 from quorate.transactions.application.api.coordinator import Coordinator
 from quorate.transactions.model.records import GROUP
-from quorate.transactions.node.callbacks import ServiceFinisher
+from quorate.transactions.node.allowed_services import AllowedServices
+from quorate.transactions.node.callbacks import Callbacks, ServiceFinisher
 from quorate.transactions.node.coordinator.driver import PhaseTwoDriver
 from quorate.transactions.node.coordinator.machine import CoordinatorMachine
 from tests.support.cycles import no_reference_cycles
@@ -127,7 +128,8 @@ def test_a_deposed_coordinator_leaves_no_reference_cycles() -> None:
 
 def test_the_worker_for_http_services_is_freed_with_the_workers_of_its_driver() -> None:
     driver = PhaseTwoDriver(CoordinatorMachine(), 0)
-    reference = weakref.ref(ServiceFinisher(["payments"], None, driver, None))
+    callbacks = Callbacks(AllowedServices({"payments": "http://payments"}, dict, None), None)
+    reference = weakref.ref(ServiceFinisher(callbacks, driver, None, None))
     assert reference() is not None
 
     driver.workers.clear()

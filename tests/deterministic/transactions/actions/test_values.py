@@ -24,10 +24,10 @@ from werkzeug.datastructures import CombinedMultiDict, ImmutableMultiDict, Multi
 
 from quorate.errors import BadRequest
 from quorate.transactions import Outcome
-from quorate.transactions.application.actions import values
-from quorate.transactions.application.actions.values import TYPED, pack_arguments, pack_value, unpack_value
-from quorate.transactions.application.sagas.values import encode
+from quorate.transactions.model import values
 from quorate.transactions.model.sagas.records import RunState
+from quorate.transactions.model.sagas.values import encode
+from quorate.transactions.model.values import TYPED, pack_arguments, pack_value, unpack_value
 
 Colour = Enum("Colour", {"RED": object()})
 Level = IntEnum("Level", ["LOW", "HIGH"])

@@ -1,7 +1,8 @@
-"""The settings in docs/reference/transactions-http-api.md are accepted."""
+"""The settings on the pages about the HTTP API and about dtm are accepted."""
 
 import tomllib
 
+from quorate.transactions.node.dtm.service import DtmSettings
 from quorate.transactions.node.settings import TransactionsSettings
 from tests.support.documentation.pages import blocks, page
 
@@ -14,3 +15,9 @@ def test_the_settings_of_the_page_are_accepted() -> None:
 
     assert [{"stock": "http://10.0.0.8:8080"}, {}] == [settings.services for settings in read]
     assert [(), ("quorate.example.com",)] == [settings.hosts for settings in read]
+
+
+def test_the_settings_of_the_dtm_guide_are_accepted() -> None:
+    [block] = blocks(page("docs/guides/transactions/dtm.md"), "toml")
+
+    assert "dtm" == DtmSettings(**tomllib.loads(block.body)["services"]["dtm"]).user

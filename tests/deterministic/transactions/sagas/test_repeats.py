@@ -7,13 +7,13 @@ from dataclasses import dataclass
 import pytest
 
 from quorate.transactions import Closed
-from quorate.transactions.application.sagas.values import encode, fingerprint
 from quorate.transactions.model.records import pack
 from quorate.transactions.model.sagas.commands import AdvanceRun, Denied, Event, EventKind, SendSignal, Started, StartRunOnce, WakeRuns
 from quorate.transactions.model.sagas.records import DEFAULT_RETENTION_MS
+from quorate.transactions.model.sagas.values import encode, fingerprint
+from quorate.transactions.node.coordinator.digests import DAY_MS, SIGNAL_DAY_COUNT, START_DAY_COUNT
 from quorate.transactions.node.coordinator.machine import CoordinatorMachine
 from quorate.transactions.node.coordinator.sagas import transitions
-from quorate.transactions.node.coordinator.sagas.digests import DAY_MS, SIGNAL_DAY_COUNT, START_DAY_COUNT
 from tests.deterministic.transactions.sagas.commands import apply, snapshot, start
 from tests.deterministic.transactions.sagas.service import reached, shop, with_worker
 

@@ -97,6 +97,9 @@ TABLE = [
     (PARTICIPANT, ("transactions_poll_runs", "w.1", "", 0, "")),
     (PARTICIPANT, ("transactions_watch_run", "w", "")),
     (PARTICIPANT, ("transactions_sagas",)),
+    (PARTICIPANT, ("transactions_find_saga", "")),
+    (OPERATOR, ("transactions_services",)),
+    (OPERATOR, ("transactions_allow", "stock", "")),
     (PARTICIPANT, ("query", "_transactions", 0, b"")),
     (PARTICIPANT, ("topics_answer", 1, "w", [])),
     (PARTICIPANT, ("topics_alive", "w")),
@@ -205,11 +208,13 @@ async def test_each_route_admits_only_users_with_its_permissions(tmp_path):
     routes = [("GET", "/", "operator"), ("GET", "/transactions", "operator"), ("GET", one, "participant")]
     routes += [("GET", "/dashboard/groups", "operator")]
     routes += [("POST", path, "participant") for path in ("/transactions", f"{one}/branches", f"{one}/commit", f"{one}/rollback")]
+    runs = "/sagas/shop/" + "x" * 41 + "/runs"
+    routes += [("GET", f"{runs}/7", "participant"), *(("POST", runs + path, "participant") for path in ("", "/7/signals", "/7/cancel"))]
     async with secured(tmp_path) as n1:
         users = {name: await n1.add(name, ROLES[name]) for name in ("operator", "participant", "both")}
         for method, path, right in routes:
             callers = (n1.nobody, n1.credentials(token="wrong"), n1.credentials("eve"), users["both"], users[right], n1.credentials("ada"))
-            served = 400 if one in path else 201 if method == "POST" else 200
+            served = 400 if one in path or runs in path else 201 if method == "POST" else 200
 
             assert [401, 401, 403, 403, served, served] == [(await n1.http(who, path, method, json={}))[0] for who in callers], path
 

@@ -8,23 +8,24 @@ from unittest.mock import Mock
 from aiohttp import web
 from aiohttp.test_utils import TestServer as Server
 
+from quorate.tasks import BackgroundTasks
 from quorate.transactions import Coordinator
 from quorate.transactions.application.core.participants import Participants
 from quorate.transactions.application.core.status_checks import StatusCheckResponder
 from quorate.transactions.application.core.worker import ORDERS_MAX, Worker
 from quorate.transactions.model.records import Branch, Mode, pack
 from quorate.transactions.model.resources import DecidingResource
-from quorate.transactions.node import callbacks
-from quorate.transactions.node.callbacks import CALLS_MAX, Callbacks, ResponseKind
+from quorate.transactions.node.allowed_services import AllowedServices
+from quorate.transactions.node.callbacks import Callbacks, ResponseKind
+from quorate.transactions.node.http_client import CALLS_MAX, HttpClient
 from tests.support.transactions.memory_database import MemoryDatabase, Server as MemoryServer
 from tests.support.waiting import PATIENCE_S, until
 
 GID = "0" * 32
 
 
-async def test_two_hanging_services_do_not_delay_the_calls_to_a_third(monkeypatch) -> None:
-    monkeypatch.setattr(callbacks, "CALL_TIMEOUT_S", 10 * PATIENCE_S)
-    release, hanging = asyncio.Event(), []
+async def test_two_hanging_services_do_not_delay_the_calls_to_a_third() -> None:
+    release, hanging, tasks = asyncio.Event(), [], BackgroundTasks()
 
     async def answer(request: web.Request) -> web.Response:
         if request.match_info["service"] != "healthy":
@@ -34,10 +35,12 @@ async def test_two_hanging_services_do_not_delay_the_calls_to_a_third(monkeypatc
 
     app = web.Application()
     app.router.add_post("/{service}/reserve", answer)
-    async with Server(app) as server, Callbacks({name: str(server.make_url(f"/{name}")) for name in ("a", "b", "healthy")}) as calls:
+    async with Server(app) as server:
+        allowed = AllowedServices({name: str(server.make_url(f"/{name}")) for name in ("a", "b", "healthy")}, dict, None)
+        calls = Callbacks(allowed, HttpClient(tasks.start, lambda: None))
 
         def call(service: str):
-            return calls.call(GID, Branch("1", Mode.SERVICE, service, "reserve"), "")
+            return calls.call(GID, Branch("1", Mode.SERVICE, service, "reserve"), "", 10 * PATIENCE_S)
 
         slow = asyncio.gather(*(call(service) for service in "ab" for _ in range(CALLS_MAX + 1)))
         try:
@@ -47,6 +50,7 @@ async def test_two_hanging_services_do_not_delay_the_calls_to_a_third(monkeypatc
         finally:
             release.set()
             await slow
+            await tasks.close()
 
 
 async def test_hanging_compensations_do_not_delay_those_of_another_action(tmp_path: Path, monkeypatch) -> None:

@@ -12,11 +12,11 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from quorate.backoff import Backoff
 from quorate.transactions import Coordinator, Refused, RolledBack, detached
-from quorate.transactions.application.sagas.values import decode, encode
 from quorate.transactions.application.sql.database import SqlDatabase
 from quorate.transactions.model.records import GROUP, began_ms
 from quorate.transactions.model.resources import BranchId, Operation
 from quorate.transactions.model.sagas.commands import Intervention
+from quorate.transactions.model.sagas.values import decode, encode
 from tests.contracts.resource_manager import COORDINATOR
 from tests.support.databases import new_user
 from tests.support.seeds import first_in_gate

@@ -39,8 +39,8 @@ from quorate.transactions.model.sagas.records import (
     digests_in,
 )
 from quorate.transactions.node.coordinator.decisions import NOTE_LENGTH_MAX, Decisions
+from quorate.transactions.node.coordinator.digests import SIGNAL_DAY_COUNT
 from quorate.transactions.node.coordinator.sagas import transitions
-from quorate.transactions.node.coordinator.sagas.digests import SIGNAL_DAY_COUNT
 from quorate.transactions.node.coordinator.sagas.table import RunTable
 
 RUNS_MAX = 50_000
@@ -53,6 +53,7 @@ FENCED = Denied("this worker does not hold the run")
 ID_IS_USED = Denied("it has already received a signal with this ID and another value; repeat that value, or give a new signal its own ID")
 
 _read_event, _read_wakeup = row_reader(commands.Event), row_reader(commands.Wakeup)
+_read_declared = row_reader(commands.DeclaredSaga)
 
 
 class SagaDecisions(Decisions):
@@ -66,6 +67,10 @@ class SagaDecisions(Decisions):
     def has_workflows(self) -> bool:
         """True once the log has reached `WORKFLOW_VERSION`. Earlier entries must keep the effect that they had."""
         return self.version is None or self.version >= WORKFLOW_VERSION
+
+    def mark_strict(self) -> None:
+        """Notes that the state holds something that only a snapshot of `STRICT_VERSION` can store."""
+        self.runs.has_workflows = self.runs.is_strict = True
 
     def begin_anew(self, index: int) -> None:
         super().begin_anew(index)
@@ -100,9 +105,21 @@ class SagaDecisions(Decisions):
                 return command.reply(self._intervene(now_ms, command))
             case commands.WakeRuns():
                 return command.reply((yield from self._wake(now_ms, command)))
+            case commands.DeclareSagas():
+                return command.reply(self._declare(command))
             case commands.ForgetRuns():
                 before_ms = self.outcomes.clock.steady_ms - max(command.age_ms, RETENTION_MS_MIN)
                 return command.reply(commands.Forgot((yield from self.runs.forget(command.key_prefix, before_ms))))
+
+    def _declare(self, command: commands.DeclareSagas) -> Done:
+        sagas = list(map(_read_declared, command.sagas))
+        for each in sagas:
+            if not each.saga.rpartition("/")[2].isdecimal() or max(len(each.saga), len(each.parameters)) > NOTE_LENGTH_MAX:
+                raise Refusal(f"the declaration of the saga {each.saga!r:.200} is invalid")
+        self.mark_strict()
+        for each in sagas:
+            self.runs.declare(each)
+        return Done()
 
     def _start_run_once(self, now_ms: int, command: commands.StartRunOnce) -> Started | Denied:
         start = commands.StartRun.checked(list(command.start))

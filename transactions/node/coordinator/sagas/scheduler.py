@@ -239,6 +239,9 @@ class Scheduler:
     def held_runs(self) -> Iterator[Run]:
         return (self._runs.unfinished[gid] for gids in self._held.values() for gid in gids)
 
+    def is_offered(self, saga: str) -> bool:
+        return any(saga in worker.sagas for worker in self._workers.values())
+
     def live_workers(self, now_ms: int) -> Mapping[str, ConnectedSagaWorker] | None:
         """Returns the workers by id, or None until they have had time to find this leader."""
         for id, worker in list(self._workers.items()):

@@ -11,12 +11,14 @@ from quorate.steps import Steps
 from quorate.transactions.model.encoding import slices
 from quorate.transactions.model.owners import names_action
 from quorate.transactions.model.records import COMMITTED
-from quorate.transactions.model.sagas.commands import ListRuns
+from quorate.transactions.model.sagas.commands import DeclaredSaga, ListRuns
 from quorate.transactions.model.sagas.records import DEFAULT_RETENTION_MS, Run, RunState, StepKind, digests_in
-from quorate.transactions.node.coordinator.sagas.digests import START_DAY_COUNT, Digests
+from quorate.transactions.node.coordinator.digests import START_DAY_COUNT, Digests
 
 RUN_BYTES, STEP_BYTES = 1_000, 400
 """The memory overhead of one run, and that of one step or signal, without their values."""
+DECLARED_MAX = 10_000
+"""The maximum number of stored declarations. The oldest is dropped, and is sent again if a worker still has it."""
 PAGE_COUNT = 200
 """The maximum number of runs in one response. Each can have two long error messages."""
 SHORT_JOURNAL_COUNT = 10
@@ -37,6 +39,8 @@ class RunTable:
         self.is_strict = False
         """True once a log of `STRICT_VERSION` has stored a run."""
         self.digests = Digests()
+        self.declared: dict[str, DeclaredSaga] = {}
+        """The sagas that workers have declared, by `Run.saga` and in the order of their latest declarations."""
         self._gids: dict[str, str] = {}
         self._expiries: list[tuple[int, str]] = []
 
@@ -76,6 +80,12 @@ class RunTable:
         self.counts[kind] += change
         if not self.counts[kind]:
             self.counts.pop(kind)
+
+    def declare(self, saga: DeclaredSaga) -> None:
+        self.declared.pop(saga.saga, None)
+        self.declared[saga.saga] = saga
+        if len(self.declared) > DECLARED_MAX:
+            del self.declared[next(iter(self.declared))]
 
     def held_count(self, saga: str) -> int:
         """Returns the number of runs that workers hold, in all versions of a `Run.saga`."""

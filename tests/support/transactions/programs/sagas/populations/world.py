@@ -14,7 +14,7 @@ from quorate.cluster.node.capacity.quota import QuotaLimit
 from quorate.errors import QuorateError
 from quorate.testkit.node_simulator.cluster import SimulatedCluster
 from quorate.testkit.node_simulator.settings import RunSettings
-from quorate.transactions.application.actions import values
+from quorate.transactions.model import values
 from quorate.transactions.model.records import GROUP
 from quorate.transactions.model.sagas import records
 from quorate.transactions.model.sagas.records import RunState

@@ -6,12 +6,12 @@ from typing import Any
 from msgpack import packb, unpackb
 
 from quorate.errors import BadRequest
-from quorate.transactions.application.actions.values import CLASS_KINDS, TYPED, check_fits, pack_value, unpack_value
 from quorate.transactions.model.log import check_tag
 from quorate.transactions.model.records import BRANCH_BYTES_MAX
 from quorate.transactions.model.sagas.commands import SendSignal, SignalRun, SignalRunOnce
 from quorate.transactions.model.sagas.log import SagaLog
 from quorate.transactions.model.sagas.records import digest
+from quorate.transactions.model.values import CLASS_KINDS, TYPED, check_fits, pack_value, unpack_value
 
 
 def encode(subject: str, value: object) -> bytes:

@@ -18,7 +18,7 @@ from enum import Enum, Flag
 from functools import cached_property, lru_cache, reduce
 from importlib import import_module
 from inspect import getattr_static
-from itertools import accumulate
+from itertools import accumulate, batched
 from operator import or_
 from pathlib import PurePath
 from types import LazyImportType
@@ -112,6 +112,34 @@ def unpack_value(data: bytes, *, is_exact: bool = False) -> Any:
         return _decode(unpackb(data[1:]), is_exact) if data.startswith(TYPED) else unpackb(data, strict_map_key=False)
     except Exception as error:
         raise BadRequest(f"a value in the log cannot be decoded in this process: {str(error) or type(error).__name__}") from error
+
+
+def unpack_without_classes(data: bytes) -> Any:
+    """Decodes the result of `pack_value` without the application's classes. An object becomes a dict, and a set becomes a list."""
+    return _decode_plainly(unpackb(data[1:])) if data.startswith(TYPED) else unpackb(data, strict_map_key=False)
+
+
+def _decode_plainly(node: Any) -> Any:
+    if not isinstance(node, list):
+        return node
+    match node:
+        case ["enum", _, None, value, *names]:
+            return "|".join(names) if names else _decode_plainly(value)
+        case ["namedtuple", _, values, fields] | ["row", _, fields, values]:
+            return dict(zip(_decode_plainly(fields), _decode_plainly(values), strict=True))
+        case ["pydantic", _, fields, extra, *_]:
+            return _decode_plainly(fields) | (_decode_plainly(extra) or {})
+        case [kind, _, plain, *_] if kind in CLASS_KINDS:
+            return _decode_plainly(plain)
+        case ["dict" | "frozendict", *parts]:
+            return {_as_key(_decode_plainly(key)): _decode_plainly(value) for key, value in batched(parts, 2, strict=True)}
+    kind, *parts = node
+    values = list(map(_decode_plainly, parts))
+    return values if kind in COLLECTIONS else CONSTRUCTORS[kind](*values)
+
+
+def _as_key(value: object) -> object:
+    return str(value) if isinstance(value, list | dict) else value
 
 
 def _encode(value: Any) -> object:

@@ -1,4 +1,4 @@
-"""Remembers the starts and signals whose runs have left the table, so that a late repeat of one is not taken for a new request.
+"""Remembers starts, signals and dtm's gids after their records have been evicted, so that a late repeat is not taken for a new request.
 
 Invariant: a digest stays for at least the time that `add` was given, and takes little more memory than its own bytes.
 """
@@ -16,15 +16,20 @@ Signals can be far more numerous than runs. A week exceeds the time for which th
 
 
 class Digests:
-    """A set of digests that expire by the day. Times are steady times (log_clock.py)."""
+    """A set of digests that expire by the day. Times are steady times (log_clock.py).
 
-    def __init__(self) -> None:
+    A lookup scans one bucket of each day. The first `bucket_bits` bits of a digest, up to 16, select the bucket.
+    """
+
+    def __init__(self, bucket_bits: int = 8) -> None:
+        self._shift = 16 - bucket_bits
         self._buckets: dict[int, dict[int, bytes]] = {}
-        """The concatenated digests, by their last day and their first byte."""
+        """The concatenated digests, by their last day and their bucket."""
         self.memory_bytes = 0
 
     def __contains__(self, digest: bytes) -> bool:
-        return any(digest in buckets.get(digest[0], b"") for buckets in self._buckets.values())
+        bucket = int.from_bytes(digest[:2]) >> self._shift
+        return any(digest in buckets.get(bucket, b"") for buckets in self._buckets.values())
 
     def add(self, digest: bytes, steady_ms: int, day_count: int) -> None:
         assert len(digest) == DIGEST_BYTES, digest
@@ -32,9 +37,10 @@ class Digests:
             self.extend(steady_ms // DAY_MS + day_count, digest)
 
     def extend(self, last_day: int, digests: bytes) -> None:
-        """Adds digests that have the same first byte."""
+        """Adds digests that belong to the same bucket."""
         buckets = self._buckets.setdefault(last_day, {})
-        buckets[digests[0]] = buckets.get(digests[0], b"") + digests
+        bucket = int.from_bytes(digests[:2]) >> self._shift
+        buckets[bucket] = buckets.get(bucket, b"") + digests
         self.memory_bytes += len(digests)
 
     def expire(self, steady_ms: int) -> None:

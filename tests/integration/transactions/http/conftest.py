@@ -1,0 +1,4 @@
+from tests.integration.transactions.http.site import site
+from tests.support.cli.command import quorate
+
+__all__ = ["quorate", "site"]
