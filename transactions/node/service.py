@@ -363,7 +363,7 @@ class TransactionsService(Service):
         scheduling = self.node.start(self.sagas.run())
         finisher = ServiceFinisher(self.callbacks, driver, self.log, on_decided)
         machine.on_services_changed = finisher.offer
-        dtm = DtmRunner(self.node, replica, driver, self.callbacks, self._on_settled)
+        dtm = DtmRunner(self.node, replica, driver, self.callbacks, self._on_settled, self._waiting)
         machine.on_dtm_changed = dtm.on_changed
         try:
             async for _ in replica.changes():

@@ -12,7 +12,7 @@ Invariants:
 
 import asyncio
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -22,7 +22,7 @@ from quorate.cluster.node.services import HostingNode
 from quorate.errors import BadRequest, QuorateError
 from quorate.transactions.model.commands import Decide
 from quorate.transactions.model.encoding import stamped
-from quorate.transactions.model.records import ACTIVE, ROLLED_BACK, Branch, BranchState, State, TransactionRecord, pack
+from quorate.transactions.model.records import ACTIVE, COMMITTED, ROLLED_BACK, Branch, BranchState, State, TransactionRecord, pack
 from quorate.transactions.node.callbacks import Callbacks, ResponseKind, ServiceResponse
 from quorate.transactions.node.coordinator.driver import BACKOFF_MS, PhaseTwoDriver
 from quorate.transactions.node.coordinator.dtm.records import DONE, FINISHED, OPS, REFUSED, SKIPPED, UNDONE, DtmRecord, Kind, ReportCalls
@@ -32,6 +32,8 @@ lazy from quorate.cluster.replica.replica import Replica
 
 CALL_TIMEOUT_MS = 10_000
 """The default of `request_timeout`. dtm's is 3 s, but hanging up on a slow participant only adds a concurrent repeat to its load."""
+REPORT_INTERVAL_S = 0.05
+"""The interval at which the ends of committed transactions are logged together, unless a caller is waiting."""
 ONGOING, FAILURE = b"ONGOING", b"FAILURE"
 SECRET_LENGTH_MIN = 6
 """The length from which a word of a caller's header or query value is masked where a participant's response repeats it."""
@@ -74,10 +76,19 @@ class Progress:
 
 
 class DtmRunner:
-    """The leader's work for dtm's transactions during one term. `on_ended` receives the gid of each transaction that ends."""
+    """The leader's work for dtm's transactions during one term.
+
+    `on_ended` receives the gid of each transaction that ends, and `awaited` has the gids for whose end a caller is waiting.
+    """
 
     def __init__(
-        self, node: HostingNode, log: Replica, driver: PhaseTwoDriver, callbacks: Callbacks, on_ended: Callable[[str], None]
+        self,
+        node: HostingNode,
+        log: Replica,
+        driver: PhaseTwoDriver,
+        callbacks: Callbacks,
+        on_ended: Callable[[str], None],
+        awaited: Container[str],
     ) -> None:
         self._node = node
         self._log = log
@@ -85,6 +96,7 @@ class DtmRunner:
         self._machine = driver.machine
         self._callbacks = callbacks
         self._on_ended = on_ended
+        self._awaited = awaited
         self._progress: dict[str, Progress] = {}
         self._running: dict[str, asyncio.Task[None]] = {}
 
@@ -147,6 +159,8 @@ class DtmRunner:
                 progress.round = None
                 if state == ROLLED_BACK or progress.reason:
                     _skip_unbegun(progress)
+                if state == COMMITTED and gid not in self._awaited:
+                    await asyncio.sleep(REPORT_INTERVAL_S - asyncio.get_running_loop().time() % REPORT_INTERVAL_S)
                 if self._has_news(gid, progress):
                     await self._propose(ReportCalls(gid, bytes(progress.bits), progress.reason))
         finally:
