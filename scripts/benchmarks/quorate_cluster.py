@@ -18,7 +18,7 @@ BASELINE = "baseline"
 """The name under which the results of the --baseline checkout are reported."""
 ETCD_API = "etcd-api"
 """The name under which the results of etcd's Go client on Quorate's etcd port are reported."""
-SYNC_COUNTER = "quorate_log_sync_count_total"
+SYNC_COUNTER = "quorate_log_syncs_total"
 
 
 def system_name(engine: str) -> str:

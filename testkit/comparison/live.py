@@ -42,9 +42,9 @@ HTTP_S = 30.0
 """The timeout for a node's metrics. The first request waits until the node has imported its HTTP libraries."""
 COUNTERS = {
     "messages": "quorate_peer_messages_sent_total",
-    "bytes": "quorate_peer_bytes_sent_total",
-    "fsyncs": "quorate_log_sync_count_total",
-    "log": "quorate_log_byte_count_total",
+    "bytes": "quorate_peer_sent_bytes_total",
+    "fsyncs": "quorate_log_syncs_total",
+    "log": "quorate_log_written_bytes_total",
 }
 
 ShowProgress = Callable[[float, str], None]

@@ -9,12 +9,14 @@ from tests.support.documentation.pages import page
 from tests.support.paths import ROOT
 
 ALERTS = ROOT / "deploy" / "alerts.yaml"
+READERS = "deploy/grafana.json", "docs/operations/runbooks.md", "testkit/comparison/live.py", "scripts/benchmarks/quorate_cluster.py"
+"""The other files that name the metrics of nodes. They would show zero for a metric that has been renamed."""
 
 
-@pytest.mark.parametrize("file", ["deploy/alerts.yaml", "deploy/grafana.json", "docs/operations/runbooks.md"])
-def test_alerts_use_only_existing_metrics(file: str) -> None:
+@pytest.mark.parametrize("file", ["deploy/alerts.yaml", *READERS])
+def test_alerts_and_other_readers_use_only_existing_metrics(file: str) -> None:
     """Other tests compare docs/reference/metrics.md with the nodes."""
-    used = {name.removesuffix("_bucket") for name in re.findall(r"quorate_\w+", page(file))}
+    used = {name.removesuffix("_bucket") for name in re.findall(r"quorate_\w+\b(?!\.py)", page(file))}
 
     assert used
     assert set() == used - set(re.findall(r"quorate_\w+", page("docs/reference/metrics.md")))
