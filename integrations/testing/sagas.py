@@ -56,9 +56,9 @@ class Sagas:
                     yield delay_ms
 
     def _timers_ms(self, run: Run, *, with_wakeup: bool = True) -> Iterator[int]:
-        if run.state == RunState.WAITING and with_wakeup:
+        if run.has_timer and with_wakeup:
             yield run.due_ms - self._node.unix_ms()
-        if run.decision == ACTIVE:
+        if run.decision == ACTIVE and not run.is_prepared:
             yield run.deadline_ms - self._node.unix_ms()
 
     def busy_runs(self, *, is_reachable: bool) -> list[Run]:

@@ -42,6 +42,7 @@ class Command(IntEnum):
     """This and the next command belong to dtm's protocol. See node/coordinator/dtm/records.py."""
     REPORT_CALLS = 27
     DECLARE_SAGAS = 28
+    JOIN_RUN = 29
 
 
 BATCH_PREFIX = bytes((0x92, Command.BATCH))

@@ -7,9 +7,14 @@ Quorate-Transaction: <gid>; failed=1                     response: the service j
 In either response, `refused` can list the branches that were registered but had no effect. `readonly=1` means that none of the
 prepared branches has written anything. In a request, `calls` lists ids that the caller can revoke; see core/calls.py. In both
 directions, `wrote` lists digests of the XA databases in which services have written.
+
+A request of a durable saga has `step`, the step's earlier branches in `voted`, and `committed=1` after the run's commit. A no vote then has
+a `reason`, and `failed` is a `NoVote`.
 """
 
+import re
 from collections.abc import Collection, Mapping
+from enum import StrEnum
 from typing import NamedTuple
 
 from quorate.errors import BadRequest
@@ -22,6 +27,14 @@ REMAINING_S_DEFAULT = 30.0
 REMAINING_S_MAX = 30 * 86_400.0
 
 
+class NoVote(StrEnum):
+    """What a service's no vote means for the step of a durable saga."""
+
+    RETRY = "1"
+    DECLINED = "declined"
+    MISUSE = "misuse"
+
+
 class TransactionHeader(NamedTuple):
     """The `Quorate-Transaction` header of a request: the transaction's id and the seconds until its deadline."""
 
@@ -31,9 +44,16 @@ class TransactionHeader(NamedTuple):
     """The caller's trace context, from `tracing.carried`."""
     calls: tuple[str, ...] = ()
     wrote: tuple[str, ...] = ()
+    step_index: int | None = None
+    """The position in a run's journal of the step that sends the request."""
+    is_committed: bool = False
+    voted: tuple[str, ...] = ()
+    """The branches that the earlier requests of the step's attempt have used."""
 
     def __str__(self) -> str:
         calls = f"; calls={','.join(self.calls)}" if self.calls else ""
+        if self.step_index is not None:
+            calls += f"; step={self.step_index}{'; committed=1' * self.is_committed}" + f"; voted={','.join(self.voted)}" * bool(self.voted)
         return f"{self.gid}; left={self.left:.3f}{calls}{wrote_parameter(self.wrote)}" + (self.trace and f"; trace={self.trace}")
 
     @classmethod
@@ -45,7 +65,10 @@ class TransactionHeader(NamedTuple):
         except ValueError:
             raise BadRequest(f"`left` in the {HEADER} header must be a number of seconds, got {values['left']!r:.40}") from None
         check_number(left, f"`left` in the {HEADER} header")
-        return cls(gid, left, values.get("trace", ""), voted_branches(values, "calls"), voted_branches(values, "wrote"))
+        if (step := values.get("step")) is not None and not re.fullmatch("[0-9]{1,4}", step):
+            raise BadRequest(f"`step` in the {HEADER} header must be a number, got {step!r:.40}")
+        of_run = None if step is None else int(step), "committed" in values, voted_branches(values)
+        return cls(gid, left, values.get("trace", ""), voted_branches(values, "calls"), voted_branches(values, "wrote"), *of_run)
 
 
 def wrote_parameter(digests: Collection[str]) -> str:

@@ -101,6 +101,8 @@ class Mode(IntEnum):
     """A database whose local transaction commits immediately and is rolled back from row images in the undo log."""
     DTM = 5
     """A step or branch of a transaction that was begun through dtm's protocol. Its URLs and payload are in a record of their own."""
+    CHILDREN = 6
+    """The runs that one step of a durable saga has called. The coordinator finishes the branch when they have all ended."""
 
 
 class CallbackOptions(NamedTuple):

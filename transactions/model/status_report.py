@@ -123,6 +123,8 @@ def participant(branch: Branch) -> str:
     """Describes the participant of a branch, such as "database bank", "keys of orders", "action book", "service stock" or "messages"."""
     if branch.resource == TOPICS:
         return "messages"
+    if branch.mode == Mode.CHILDREN:
+        return f"children {branch.resource}"
     return plain_name(capability(branch)).replace("database:keys.", "keys of ").replace(":", " ", 1)
 
 

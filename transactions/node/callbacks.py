@@ -10,7 +10,6 @@ import asyncio
 import re
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from enum import Enum
 from typing import NamedTuple
 
 from quorate.backoff import Backoff
@@ -18,6 +17,7 @@ from quorate.errors import BadRequest
 from quorate.transactions.model.commands import Finish, Report
 from quorate.transactions.model.header import HEADER, refused_of, votes_of
 from quorate.transactions.model.records import AS_DECIDED, Branch, CallbackOptions, Mode, TransactionRecord
+from quorate.transactions.model.responses import ResponseKind
 from quorate.transactions.node.allowed_services import AllowedServices
 from quorate.transactions.node.coordinator.driver import BranchOrder, ConnectedWorker, PhaseTwoDriver
 from quorate.transactions.node.groups import CALL_TIMEOUT_S
@@ -34,15 +34,6 @@ PHASE_TWO_TIMEOUT_S_MIN, PHASE_TWO_TIMEOUT_S_MAX = 10.0, 600.0
 ATTEMPTS_MAX = 5
 """The maximum number of attempts at a try phase whose outcome is unknown. After that, the transaction is rolled back."""
 TRY_BACKOFF_S = Backoff(0.2, 2.0)
-
-
-class ResponseKind(Enum):
-    """The meaning of a service's response."""
-
-    DONE = "done"
-    REFUSED = "refused"
-    WORKING = "in progress"
-    UNKNOWN = "unknown"
 
 
 class ServiceResponse(NamedTuple):

@@ -4,9 +4,9 @@ Invariant: a request means the same as the call in Python, and is recognized as 
 """
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Literal
+from typing import Literal
 from urllib.parse import quote, urlencode
 
 from aiohttp import web
@@ -21,7 +21,7 @@ from quorate.transactions.model.log import TEXT_LENGTH_MAX, check_tag
 from quorate.transactions.model.owners import check_service
 from quorate.transactions.model.records import COMMITTED
 from quorate.transactions.model.resources import check_name
-from quorate.transactions.model.sagas.commands import DeclaredSaga, Intervention, StartRun
+from quorate.transactions.model.sagas.commands import Intervention, StartRun
 from quorate.transactions.model.sagas.log import SagaLog
 from quorate.transactions.model.sagas.report import as_json
 from quorate.transactions.model.sagas.values import encode, fingerprint, send_signal, signal_command
@@ -125,7 +125,7 @@ class RunsApi:
         service, name = request.match_info["service"], request.match_info["saga"]
         key, sagas = _key(request, body.id), await self._sagas()
         declared = await sagas.declaration(service, name)
-        _check_arguments(declared, body.arguments)
+        declared.check_arguments(body.arguments)
         arguments, version = encode("arguments", [[], body.arguments]), int(declared.saga.rpartition("/")[2])
         trace = urlencode({"traceparent": parent[:100]}) if (parent := request.headers.get("traceparent")) else ""
         start = StartRun(sagas.log.new_gid(), key, version, arguments, declared.timeout_ms, declared.retention_ms, trace, "")
@@ -186,16 +186,3 @@ def _wait_s(text: str) -> float:
         if 0 <= (seconds := float(text)) <= WAIT_S_MAX:
             return seconds
     raise BadRequest(f"wait must be a number of seconds from 0 to {WAIT_S_MAX:g}, got {text!r:.40}")
-
-
-def _check_arguments(saga: DeclaredSaga, arguments: Mapping[str, Any]) -> None:
-    """Refuses a start that would make the run stuck at once."""
-    parameters = saga.parameters.split()
-    names = [each.removesuffix("=") for each in parameters if each != "**"]
-    if "/" in parameters:
-        raise BadRequest(f"{saga.saga} has a positional-only parameter, so it cannot be started with arguments by name")
-    missing = [each for each in parameters if each in names and each not in arguments]
-    unknown = [] if "**" in parameters else [name for name in arguments if name not in names]
-    if missing or unknown:
-        problem = f"lacks {', '.join(missing)}" if missing else f"has the unknown name {unknown[0]!r:.80}"
-        raise BadRequest(f"arguments {problem}; the parameters of {saga.saga} are: {', '.join(names) or 'none'}")

@@ -1,12 +1,12 @@
 """Defines the synchronous `Coordinator`."""
 
 import os
-from collections.abc import Callable, Generator, Iterable
+from collections.abc import Callable, Generator, Iterable, Mapping
 from contextlib import AbstractContextManager, closing
 from functools import partial
 from secrets import token_hex
 from types import TracebackType
-from typing import Concatenate, Literal, Self, Unpack, overload
+from typing import Any, Concatenate, Literal, Self, Unpack, overload
 
 lazy from requests import Session as RequestsSession
 lazy from sqlalchemy.orm import Session
@@ -24,7 +24,7 @@ from quorate.sync.transactions.lifetime import Declared, Lifetime
 from quorate.sync.transactions.messages import TopicMessage
 from quorate.sync.transactions.sagas import Saga, SagaContext, WorkerBlock
 from quorate.sync.transactions.transaction import JoinedTransaction, Transaction, in_transaction
-from quorate.transactions.application.actions.retries import RetryOptions
+from quorate.transactions.application.actions.retries import RetryOptions, StepOptions
 from quorate.transactions.application.api import coordinator as aio
 from quorate.transactions.application.core.events import TransactionEvent
 from quorate.transactions.application.core.status import TransactionStatus
@@ -142,12 +142,12 @@ class Coordinator:
         return Keys(self._lifetime, f"the key-value group {group!r}", lambda: self._lifetime.coordinator.keys(group))
 
     @overload
-    def action[**P, T](self, function: Callable[P, T], **retries: Unpack[RetryOptions]) -> Action[P, T]: ...
+    def action[**P, T](self, function: Callable[P, T], **retries: Unpack[StepOptions]) -> Action[P, T]: ...
 
     @overload
-    def action[**P, T](self, **retries: Unpack[RetryOptions]) -> Callable[[Callable[P, T]], Action[P, T]]: ...
+    def action[**P, T](self, **retries: Unpack[StepOptions]) -> Callable[[Callable[P, T]], Action[P, T]]: ...
 
-    def action(self, function: Callable[..., object] | None = None, **retries: Unpack[RetryOptions]) -> object:
+    def action(self, function: Callable[..., object] | None = None, **retries: Unpack[StepOptions]) -> object:
         """Declares a saga step: a function whose effect is outside any declared database.
 
         Use this method as a decorator, and declare the compensation with the step's `cancel` decorator. The step raises `Refused` to report
@@ -159,6 +159,7 @@ class Coordinator:
             **retries: The retry policy. `attempts` is the maximum number of calls (5). `backoff` is the first delay in seconds (0.2), which
                 doubles up to `backoff_max` (2). `retry_on` is the exception class, or a tuple of classes, that is retried (`Exception`).
                 In a durable saga, the attempts are unlimited by default, and `backoff_max` is 60.
+                `calls_services=True` declares that the step only calls services that join, so that it needs no compensation of its own.
 
         Returns:
             The step. Call it inside a transaction.
@@ -181,6 +182,19 @@ class Coordinator:
         if function is None:
             return partial(self.action, **retries)
         return Action(self._lifetime, function, lambda plain: self._lifetime.coordinator.action(plain, **retries))
+
+    @documented_like(aio.Coordinator.http_action)
+    def http_action(
+        self, name: str, url: str, *, cancel: str | None, headers: Mapping[str, str] = frozendict(), **retries: Unpack[RetryOptions]
+    ) -> Action[[object], Any]:
+        def http_action(payload: object) -> None:
+            """Stands in for the function, because the requests are made on the event loop."""
+
+        return Action(
+            self._lifetime,
+            http_action,
+            lambda _: self._lifetime.coordinator.http_action(name, url, cancel=cancel, headers=headers, **retries),
+        )
 
     # Starting and stopping
 

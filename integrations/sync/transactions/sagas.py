@@ -5,9 +5,10 @@ function, and so frees the thread.
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Any, Concatenate, NoReturn
+from itertools import islice
+from typing import Any, Concatenate, Literal, NoReturn, overload
 
 from quorate.inputs.arguments import require
 from quorate.sync.bridge.calls import Block, contains_exits, run
@@ -19,6 +20,8 @@ from quorate.sync.transactions.functions import PlainFunction
 from quorate.sync.transactions.lifetime import Declared, Lifetime
 from quorate.sync.transactions.transaction import in_transaction
 from quorate.transactions.application.sagas import api as aio
+from quorate.transactions.application.sagas.children import SagaCall
+from quorate.transactions.model.sagas.records import CHILDREN_MAX
 from quorate.transactions.model.sagas.status import SagaStatus
 
 
@@ -52,6 +55,22 @@ class SagaContext(Handle[aio.SagaContext]):
 
         result: T = in_transaction(partial(self._inner.record, name, call))
         return result
+
+    @documented_like(aio.SagaContext.call)
+    def call[T](self, child: SagaCall[T], /) -> T:
+        result: T = in_transaction(partial(self._inner.call, child))
+        return result
+
+    @overload
+    def gather[T](self, children: Iterable[SagaCall[T]], /, *, return_exceptions: Literal[False] = False) -> list[T]: ...
+
+    @overload
+    def gather[T](self, children: Iterable[SagaCall[T]], /, *, return_exceptions: bool) -> list[T | Exception]: ...
+
+    @documented_like(aio.SagaContext.gather)
+    def gather(self, children: Iterable[SagaCall[Any]], /, *, return_exceptions: bool = False) -> list[Any]:
+        calls = list(islice(children, CHILDREN_MAX + 1))  # A generator's code must run in this thread.
+        return in_transaction(partial(self._inner.gather, calls, return_exceptions=return_exceptions))
 
     @documented_like(aio.SagaContext.commit)
     def commit(self) -> None:
@@ -112,6 +131,10 @@ class Saga[**P, T](Declared[aio.Saga[..., T]]):
     def restart(self, saga: SagaContext, /, *args: P.args, **kwargs: P.kwargs) -> NoReturn:
         require(isinstance(saga, SagaContext), "saga", "the first argument of the saga's function", saga)
         in_transaction(partial(self._inner.restart, saga._inner, *args, **kwargs))
+
+    @documented_like(aio.Saga.child)
+    def child(self, /, *args: P.args, **kwargs: P.kwargs) -> SagaCall[T]:
+        return self._inner.child(*args, **kwargs)
 
     @documented_like(aio.Saga.get)
     def get(self, id: str) -> SagaRun[T]:

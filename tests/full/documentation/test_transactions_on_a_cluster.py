@@ -90,9 +90,10 @@ async def test_the_examples_of_the_command_line_guide_commit(tour: Tour) -> None
     assert {"committed"} == {each.split()[-1] for each in printed}
 
 
-def test_a_service_takes_part_as_the_page_shows(tour: Tour) -> None:
+@pytest.mark.parametrize("name", SERVICES)
+def test_a_service_takes_part_as_the_page_shows(tour: Tour, name: str) -> None:
     [port] = free_ports(1, tour.folder)
-    text = page(SERVICES).replace(FIXED_PORT, str(port))
+    text = page(name).replace(FIXED_PORT, str(port))
     program = next(step.program for step in steps(text) if step.command == SERVICE)
 
     def listens() -> bool:

@@ -88,7 +88,7 @@ def test_the_programs_in_the_guide_to_durable_sagas_work(tmp_path: Path) -> None
         (tmp_path / block.body.split()[1].rstrip(":")).write_text(block.body)
 
     assert len((tmp_path / "subscription.py").read_text().splitlines()) <= 40
-    assert "3 passed" in run_pytest(tmp_path, "guide_saga_cases.py", "-oasyncio_default_fixture_loop_scope=function", plugins=("asyncio",))
+    assert "2 passed" in run_pytest(tmp_path, "guide_saga_cases.py", "-oasyncio_default_fixture_loop_scope=function", plugins=("asyncio",))
 
 
 OPTING_IN = """

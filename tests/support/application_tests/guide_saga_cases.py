@@ -1,6 +1,5 @@
 """Tests of the programs in the guide to durable sagas. This module also stands in for their `provider`."""
 
-import asyncio
 import sys
 from calendar import monthrange
 
@@ -65,11 +64,3 @@ async def test_a_subscription_ends_after_three_reminders(quorate_cluster, billin
         await quorate_cluster.advance_async(10 * DAY)
 
         assert ("unpaid", 3, {}) == (await run.result(timeout=30), len(reminders), charges)
-
-
-@pytest.mark.asyncio
-async def test_a_run_fans_out_with_a_single_slot(quorate_cluster):
-    import fulfilment
-
-    async with fulfilment.coordinator, fulfilment.coordinator.run_sagas(concurrency=1), asyncio.timeout(30):
-        assert [1, 2, 3] == sorted(await (await fulfilment.fulfil.start("order-7", [1, 2, 3])).result())

@@ -56,7 +56,7 @@ ON_A_CLUSTER = (
     "docs/guides/sync.md",
     "docs/guides/transactions/sync.md",
 )
-SERVICES = "docs/guides/transactions/across-services.md"
+SERVICES = "docs/guides/transactions/across-services.md", "docs/guides/transactions/saga-services.md"
 FLASK, FASTAPI = "docs/guides/frameworks/flask.md", "docs/guides/frameworks/fastapi.md"
 CELERY, TICKET_SHOP = "docs/guides/frameworks/celery.md", "examples/tickets/README.md"
-PROGRAMS = (*EMBEDDED, *ON_A_CLUSTER, XA, SERVICES, FLASK, FASTAPI, CELERY, TICKET_SHOP)
+PROGRAMS = (*EMBEDDED, *ON_A_CLUSTER, XA, *SERVICES, FLASK, FASTAPI, CELERY, TICKET_SHOP)

@@ -21,7 +21,7 @@ from typing import Any
 
 from quorate.cluster.wire.request_limits import check_size
 from quorate.enclosing import expect_await
-from quorate.errors import BadRequest, QuorateError, Refused, Unavailable, add_note, recreated
+from quorate.errors import BadRequest, QuorateError, Refused, Unavailable, add_note, own_refusal, recreated
 from quorate.inputs.arguments import require
 from quorate.inputs.signatures import signature_of
 from quorate.interruptions import is_interruption
@@ -69,10 +69,13 @@ def branch_key() -> str:
     Raises:
         BadRequest: If it is called outside a saga step or its handlers.
     """
-    branch = _branch.get()
-    if branch is None:
+    return str(current_branch())
+
+
+def current_branch() -> BranchId:
+    if (branch := _branch.get()) is None:
         raise BadRequest("branch_key() must be called inside a saga step or one of its handlers")
-    return str(branch)
+    return branch
 
 
 @contextmanager
@@ -462,6 +465,24 @@ class TccAction[**P, T](CompensableAction[P, T]):
         """
         async with Phase(branch) as phase:
             return await self.resource.try_once(branch, lambda session: phase.checked(self.function(session, *args, **kwargs)), encode)
+
+    async def finish(self, id: BranchId, branch: Branch, *, commit: bool) -> BranchState:
+        """Also confirms a call of a joined service whose request broke off. If its try phase has not run, it is barred from running.
+
+        :meta private:
+        """
+
+        async def refuse(session: object) -> None:
+            raise own_refusal("the try phase has not run")
+
+        if commit and branch.details == UNREPORTED_RESULT:
+            try:
+                with detached():
+                    branch = branch._replace(details=await self.resource.try_once(id, refuse, lambda result: b""))
+            except Refused:
+                await super().finish(id, branch, commit=False)
+                return BranchState.COMMITTED
+        return await super().finish(id, branch, commit=commit)
 
     async def _finish(
         self,

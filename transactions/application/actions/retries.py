@@ -13,13 +13,19 @@ DURABLE_BACKOFF_S_MAX = 60.0
 
 
 class RetryOptions(TypedDict, total=False):
-    """The keyword arguments of `Coordinator.action`, which documents them."""
+    """The retry policy of a saga step. See `Coordinator.action`."""
 
     attempts: int
     backoff: float
     backoff_max: float
     retry_on: ExceptionTypes
     timeout: float | None
+
+
+class StepOptions(RetryOptions, total=False):
+    """The keyword arguments of `Coordinator.action`, which documents them."""
+
+    calls_services: bool
 
 
 class RetryPolicy:

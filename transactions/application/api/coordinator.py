@@ -7,12 +7,12 @@ import asyncio
 import inspect
 import os
 import shlex
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
 from functools import partial
 from secrets import token_hex
 from types import TracebackType
-from typing import Concatenate, Literal, Protocol, Unpack, overload
+from typing import Any, Concatenate, Literal, Protocol, Unpack, cast, overload
 
 lazy from aiohttp.typedefs import Middleware
 lazy from sqlalchemy.engine import URL
@@ -23,9 +23,11 @@ from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.enclosing import admit_write, must_be_awaited
 from quorate.errors import BadRequest, QuorateError, Unavailable
 from quorate.inputs.arguments import check_number, require
+from quorate.transactions.application.actions import http_steps
 from quorate.transactions.application.actions.actions import SagaStep
 from quorate.transactions.application.actions.functions import name_of
-from quorate.transactions.application.actions.retries import RetryOptions, RetryPolicy
+from quorate.transactions.application.actions.http_steps import HttpStep
+from quorate.transactions.application.actions.retries import RetryOptions, RetryPolicy, StepOptions
 from quorate.transactions.application.core.branches import SUFFIX_BYTES
 from quorate.transactions.application.core.current import current_host, decided_owner, owning_life_cycle
 from quorate.transactions.application.core.events import Observer, TransactionEvent
@@ -40,6 +42,7 @@ from quorate.transactions.application.core.status_checks import StatusCheckRespo
 from quorate.transactions.application.core.transaction import TIMEOUT_S, Transaction
 from quorate.transactions.application.core.worker import Worker
 from quorate.transactions.application.sagas.api import DEFAULT_DURATION_S, Saga, SagaContext
+from quorate.transactions.application.sagas.joined import JoinedStep
 from quorate.transactions.application.sagas.registry import SagaRegistry
 from quorate.transactions.application.sagas.worker import CONCURRENCY, SHUTDOWN_TIMEOUT_S
 from quorate.transactions.application.topics.branch import TopicsResource
@@ -223,15 +226,15 @@ class Coordinator:
         return self._cluster.group(name)
 
     @overload
-    def action[**P, T](self, function: Callable[P, Awaitable[T]], **retries: Unpack[RetryOptions]) -> SagaStep[P, T]: ...
+    def action[**P, T](self, function: Callable[P, Awaitable[T]], **retries: Unpack[StepOptions]) -> SagaStep[P, T]: ...
 
     @overload
-    def action[**P, T](self, function: Callable[P, T], **retries: Unpack[RetryOptions]) -> SagaStep[P, T]: ...
+    def action[**P, T](self, function: Callable[P, T], **retries: Unpack[StepOptions]) -> SagaStep[P, T]: ...
 
     @overload
-    def action(self, **retries: Unpack[RetryOptions]) -> StepDecorator: ...
+    def action(self, **retries: Unpack[StepOptions]) -> StepDecorator: ...
 
-    def action(self, function: Callable[..., object] | None = None, **retries: Unpack[RetryOptions]) -> object:
+    def action(self, function: Callable[..., object] | None = None, **retries: Unpack[StepOptions]) -> object:
         """Declares a saga step: a function whose effect is outside any declared database.
 
         Use this method as a decorator, and declare the compensation with the step's `cancel` decorator. The step raises `Refused` to report
@@ -244,6 +247,7 @@ class Coordinator:
                 doubles up to `backoff_max` (2). `retry_on` is the exception class, or a tuple of classes, that is retried (`Exception`).
                 In a durable saga, the attempts are unlimited by default, `backoff_max` is 60, and most crashes do not count.
                 `timeout` limits each attempt, in seconds. A thread cannot be interrupted, so only a durable saga can continue without it.
+                `calls_services=True` declares that the step only calls services that join, so that it needs no compensation of its own.
 
         Returns:
             The step. Await it inside a transaction, even if `function` is synchronous.
@@ -263,11 +267,45 @@ class Coordinator:
                 await airline.cancel(idempotency_key=branch_key())
             ```
         """
-        RetryPolicy(**retries)  # An invalid option is refused before a decorator is returned.
+        decorator, calls_services = partial(self.action, **retries), retries.pop("calls_services", False)
+        policy = cast(RetryOptions, retries)
+        RetryPolicy(**policy)  # An invalid option is refused before a decorator is returned.
         if function is None:
-            return partial(self.action, **retries)
+            return decorator
         self._check_declaring(f"action {name_of(function)!r}")
-        step: SagaStep[..., object] = SagaStep(check_name(name_of(function), "action", 40), function, self._current, retries)
+        step: SagaStep[..., object] = SagaStep(check_name(name_of(function), "action", 40), function, self._current, policy)
+        if calls_services:
+            step.cancel(_leave_to_services)
+        self._participants.add_action(step)
+        return step
+
+    def http_action(
+        self, name: str, url: str, *, cancel: str | None, headers: Mapping[str, str] = frozendict(), **retries: Unpack[RetryOptions]
+    ) -> SagaStep[[object], Any]:
+        """Declares a saga step that calls a service in any language as dtm does, so that the barriers of dtm's SDKs work.
+
+        The step takes one argument, which is posted as JSON, and returns the JSON of the response. The URL gets the parameters `gid`,
+        `trans_type=saga`, `branch_id` and `op`. Status 200 is a success, and 409 or the word `FAILURE` is a refusal. Anything else is
+        retried.
+
+        Args:
+            name: The name of the step.
+            url: The URL of the action.
+            cancel: The URL of the compensation, which gets the same body. With None, the step has no compensation.
+            headers: Further headers of both requests, such as credentials. They are not stored.
+            **retries: The retry policy, as for `action`. The default `timeout` is 30 s.
+
+        Returns:
+            The step.
+
+        Raises:
+            BadRequest: If the name, a URL or the retry policy is invalid, the name is already declared, or the coordinator has started.
+        """
+        self._check_declaring(f"action {name!r}")
+        calls, policy = HttpStep(url, cancel, headers), RetryOptions(timeout=http_steps.TIMEOUT_S) | retries
+        step: SagaStep[[object], Any] = SagaStep(check_name(name, "action", 40), calls.call, self._current, policy)
+        if cancel is not None:
+            step.cancel(calls.cancel)
         self._participants.add_action(step)
         return step
 
@@ -407,7 +445,9 @@ class Coordinator:
             BadRequest: If the header is invalid, or the coordinator has not been entered.
         """
         require(isinstance(header, str), "header", "the text of the Quorate-Transaction header", header)
-        return JoinedTransaction(self._opened(), self._participants, TransactionHeader.parse(header), self._make_id(SUFFIX_BYTES))
+        if (invitation := TransactionHeader.parse(header)).step_index is not None:
+            return JoinedStep(self._opened(), self._participants, invitation)
+        return JoinedTransaction(self._opened(), self._participants, invitation, self._make_id(SUFFIX_BYTES))
 
     async def outcome(self, gid: str, *, timeout: float = CALL_TIMEOUT_S) -> Outcome:
         """Returns the outcome of a transaction, for example after `InDoubt` or `RollingBack`.
@@ -601,6 +641,10 @@ async def _open_client(
             f"`quorate up --from {shlex.quote(str(error.details['path']))}`, and pass the printed endpoints to Coordinator",
             **error.details,
         ) from None
+
+
+async def _leave_to_services(*args: object, **kwargs: object) -> None:
+    """The cancel handler of a step whose work is compensated by the services that have done it."""
 
 
 async def _cancel_and_wait(task: asyncio.Task[None]) -> None:

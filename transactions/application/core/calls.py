@@ -38,6 +38,8 @@ async def _revoke(log: CoordinatorLog, call_id: str) -> None:
 
 async def invite(transaction: ActionHost) -> str:
     """Prepares the transaction for a call to another service, and returns the header for that call. Any event loop can await this."""
+    if transaction.requests is not None:
+        return transaction.requests.header()
     registrar, life = transaction.join().registrar, transaction.life
     life.check_open()
     if asyncio.get_running_loop() is not life.log.loop:
@@ -49,7 +51,9 @@ async def invite(transaction: ActionHost) -> str:
 
 def invite_from_thread(transaction: ActionHost) -> str:
     """Works like `invite`, in a thread that has inherited the transaction from a task, for example through `asyncio.to_thread`."""
-    life = transaction.join().life
+    if transaction.requests is not None and running_loop() is None:
+        return transaction.requests.header()
+    life = transaction.life if transaction.requests is not None else transaction.join().life
     life.check_open()
     if running_loop() is not None:
         raise BadRequest(
@@ -68,6 +72,9 @@ def record_vote(transaction: ActionHost, header: str | None, service: str, statu
 
     Raises NotJoined if the service did not join the transaction. In that case, the service's changes cannot be rolled back.
     """
+    if transaction.requests is not None:
+        transaction.requests.record_vote(header, service, status)
+        return
     registrar, life = transaction.join().registrar, transaction.life
     try:
         gid, values = parse_header(header or "")

@@ -13,7 +13,7 @@ class TransactionContext:
         self._branches = branches
         self._registrar = branches.registrar
         self._life = branches.life
-        self._host = TransactionHost(branches)
+        self._host: ActionHost = TransactionHost(branches)
         self._outer: ActionHost | None = None
         """The host that was current when the block was entered."""
 

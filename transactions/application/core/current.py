@@ -11,7 +11,7 @@ from typing import cast
 
 from quorate.enclosing import current_transaction
 from quorate.loops import running_loop
-from quorate.transactions.application.core.host import ActionHost, TransactionHost
+from quorate.transactions.application.core.host import ActionHost
 from quorate.transactions.application.core.life_cycle import LifeCycle
 from quorate.transactions.application.core.responses import is_ending
 from quorate.transactions.application.core.scopes import Stage
@@ -78,7 +78,7 @@ def on_request_failed(reason: str) -> None:
     A framework turns a handler's exception into a response, so a block around the handler ends normally, with half of the work done. If
     nothing has been written, the response is left to stand.
     """
-    if isinstance(host := open_transaction(), TransactionHost) and host.join().has_written:
+    if (host := open_transaction()) is not None and host.has_written:
         host.life.fail(RolledBack(f"its request has failed: {reason}"))
 
 

@@ -11,6 +11,7 @@ from quorate.transactions.application.core.life_cycle import LifeCycle
 from quorate.transactions.application.core.locks import RunLocks, TransactionLocks
 from quorate.transactions.application.core.participants import BranchFinisher, Participants
 from quorate.transactions.application.core.scopes import Child, Effect
+from quorate.transactions.application.core.step_requests import StepRequests
 from quorate.transactions.application.core.write_rights import WriteOutsideAction, current_rights
 from quorate.transactions.model.resources import BranchId
 
@@ -30,12 +31,20 @@ class HostedAction(BranchFinisher):
 class ActionHost(EnclosingTransaction):
     """A transaction or the run of a durable saga. `current` in current.py holds the host of the calling code."""
 
+    requests: StepRequests | None = None
+    """The requests to other services, while the calling code belongs to a step of a durable saga."""
+
     def __init__(self, life: LifeCycle, participants: Participants) -> None:
         self.life = life
         self.participants = participants
 
     def expect_await[T](self, operation: str, call: Callable[[], Awaitable[T]]) -> Coroutine[Any, Any, T]:
         return self.life.calls.expect(operation, call)
+
+    @property
+    def has_written(self) -> bool:
+        """True if the request that is being served has done work that a commit would keep."""
+        return False
 
     @property
     def lock_keeper(self) -> RunLocks | TransactionLocks | None:
@@ -89,6 +98,10 @@ class TransactionHost(ActionHost):
 
     def join(self) -> Branches:
         return self._branches
+
+    @property
+    def has_written(self) -> bool:
+        return self._branches.has_written
 
     @property
     def lock_keeper(self) -> TransactionLocks | None:

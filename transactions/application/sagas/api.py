@@ -1,11 +1,12 @@
 """The public classes of durable sagas: a declared saga, the handle of a run, and the object that a saga's function receives."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from functools import cached_property, partial
+from functools import cache, cached_property, partial
 from inspect import Parameter, Signature
-from typing import Any, Concatenate, NoReturn, cast, overload
+from itertools import islice
+from typing import Any, Concatenate, Literal, NoReturn, cast, overload
 
 from quorate import tracing
 from quorate.enclosing import must_be_awaited
@@ -13,6 +14,7 @@ from quorate.inputs.arguments import check_number, require
 from quorate.inputs.signatures import signature_of
 from quorate.transactions.application.actions.actions import CompensableAction
 from quorate.transactions.application.actions.functions import Function, as_function
+from quorate.transactions.application.sagas.children import Children, SagaCall
 from quorate.transactions.application.sagas.execution import Execution
 from quorate.transactions.application.sagas.registry import SagaRegistry
 from quorate.transactions.application.sagas.worker import Declaration
@@ -22,6 +24,7 @@ from quorate.transactions.model.records import COMMITTED, TIMEOUT_MS_MAX, TIMEOU
 from quorate.transactions.model.resources import check_name
 from quorate.transactions.model.sagas.commands import DeclaredSaga, Intervention, SendSignal, SignalRun, StartRun
 from quorate.transactions.model.sagas.records import (
+    CHILDREN_MAX,
     DEFAULT_RETENTION_MS,
     DURATION_MS_MAX,
     RETENTION_MS_MIN,
@@ -60,6 +63,12 @@ def _describe_parameter(parameter: Parameter) -> str:
         case Parameter.POSITIONAL_ONLY:
             return "" if is_optional else "/"
     return parameter.name + "=" * is_optional
+
+
+async def _gather(execution: Execution, calls: Iterable[object], *, is_atomic: bool) -> list[Any]:
+    children = cache(lambda: Children(list(islice(calls, CHILDREN_MAX + 1)), is_atomic=is_atomic))  # Its errors belong to the operation.
+    results: list[Any] = await execution.operate(lambda: execution.call_children(children()), lambda step: children().results(step))
+    return results
 
 
 class SagaContext:
@@ -193,6 +202,46 @@ class SagaContext:
             return self._execution.record(check_tag(name, "name"), function)
 
         return await self._execution.operate(operation)
+
+    @must_be_awaited
+    async def call[T](self, child: SagaCall[T], /) -> T:
+        """Runs another saga as a child, and returns its result. It works like `gather` with one child.
+
+        Args:
+            child: The call, from `Saga.child` or `RemoteSaga.child`.
+
+        Raises:
+            Refused: If the child has been rolled back.
+            Mixed: If an operator has ended the child without completing it.
+        """
+        result: T = (await _gather(self._execution, (child,), is_atomic=True))[0]
+        return result
+
+    @overload
+    async def gather[T](self, children: Iterable[SagaCall[T]], /, *, return_exceptions: Literal[False] = False) -> list[T]: ...
+
+    @overload
+    async def gather[T](self, children: Iterable[SagaCall[T]], /, *, return_exceptions: bool) -> list[T | Exception]: ...
+
+    @must_be_awaited
+    async def gather(self, children: Iterable[SagaCall[Any]], /, *, return_exceptions: bool = False) -> list[Any]:
+        """Runs up to 1,000 sagas at once as children, and suspends the run until they have all returned or been rolled back.
+
+        Before this run's commit, their actions belong to its outcome: a rollback cancels the running children and compensates the finished
+        ones, and a child that is refused rolls back the others. After the commit, each child commits or rolls back on its own.
+
+        Args:
+            children: The calls, from `Saga.child` or `RemoteSaga.child`.
+            return_exceptions: If True, the refusal of a child takes the place of its result, and does not affect the others.
+
+        Returns:
+            Copies of the results, in the order of the calls.
+
+        Raises:
+            Refused: The refusal of the first child that was rolled back. Before the commit, none of the children has an effect then.
+            Mixed: If an operator has ended a child without completing it.
+        """
+        return await _gather(self._execution, children, is_atomic=not return_exceptions)
 
     @must_be_awaited
     async def commit(self) -> None:
@@ -386,6 +435,18 @@ class Saga[**P, T]:
         execution = saga._execution  # noqa: SLF001
         await execution.operate(lambda: execution.restart(self._start_command(saga.id, args, kwargs)))
         raise AssertionError("a restart unwinds the function")
+
+    def child(self, /, *args: P.args, **kwargs: P.kwargs) -> SagaCall[T]:
+        """Describes a call of this version by another run, for `saga.call` or `saga.gather`. The child's id is generated.
+
+        Args:
+            *args: The arguments that the function receives after its `SagaContext`.
+            **kwargs: Its keyword arguments.
+        """
+        self._function.check_binds(1 + len(args), kwargs)
+        name = f"{self._registry.service}/{self.name}"
+        declared = DeclaredSaga(f"{name}/{self.version}", self._timeout_ms, self._retention_ms, "")
+        return SagaCall(name, encode(f"the arguments of the saga {self.name}", [list(args), kwargs]), declared)
 
     def _start_command(self, id: str, args: Sequence[object], kwargs: Mapping[str, object]) -> StartRun:
         """Returns the command without a gid and a trace context."""

@@ -21,10 +21,12 @@ from quorate.transactions.application.actions.retries import DURABLE_BACKOFF_S_M
 from quorate.transactions.application.actions.writes import running_step
 from quorate.transactions.application.core.host import ActionHost
 from quorate.transactions.application.core.scopes import Scope
+from quorate.transactions.application.core.step_requests import StepRequests
 from quorate.transactions.application.core.write_rights import StepWrites
-from quorate.transactions.application.sagas.failures import pack_failure, pack_refusal
+from quorate.transactions.application.sagas.failures import for_parent, pack_failure, pack_refusal
 from quorate.transactions.application.sagas.journal import Journal, describe
 from quorate.transactions.model.errors import error_text
+from quorate.transactions.model.header import TransactionHeader
 from quorate.transactions.model.records import TIMEOUT_MS_MAX, Branch
 from quorate.transactions.model.resources import BranchId
 from quorate.transactions.model.sagas.commands import EventKind
@@ -33,11 +35,17 @@ from quorate.transactions.model.sagas.values import decode, encode
 
 DATABASE_BACKOFF_S = Backoff(0.2, DURABLE_BACKOFF_S_MAX, jitter=0.9)
 """The backoff of a database action. Without jitter, transactions that have conflicted would meet again."""
+REQUEST_TIMEOUT_S = 300.0
+"""The time that a service is given for a request of a step that has no timeout."""
+NOT_HANDLED = (
+    "a service cannot join a step that is called through `saga.attempt`, because only a rollback undoes its work; call the step in a "
+    "child saga, and handle the child's refusal"
+)
 Abandon = Callable[[Callable[[], Awaitable[None]]], Coroutine[object, object, None]]
 """Frees the slot of a step that is overdue in a thread, after its argument has released the run, unless too many threads hang."""
 
 
-def _summary(error: BaseException) -> str:
+def summary(error: BaseException) -> str:
     """Returns one line for operators. The further lines of a database's error contain the values of the statement."""
     while isinstance(error, ExceptionGroup):
         error = error.exceptions[0]
@@ -100,7 +108,7 @@ class Attempt(ABC):
         return is_forgiven
 
     def _on_failed(self, error: BaseException, failure: Failure) -> Step:
-        journal, text = self._journal, _summary(error)
+        journal, text = self._journal, summary(error)
         if failure is Failure.NO_EFFECT and self._life.scopes.failure is None:
             return self._end(EventKind.REFUSED, StepState.REFUSED, error_text(error), pack_refusal(error))
         journal.queue(journal.event(EventKind.FAILED, text))
@@ -119,7 +127,7 @@ class Attempt(ABC):
         return self._step._replace(state=state, error=event.text, value=data)
 
     def _give_up(self, reason: str, refusal: BaseException | None = None) -> Step:
-        raise self._journal.stop(EventKind.ROLL_BACK, f"{self._subject} failed: {reason}") from None
+        raise self._journal.stop(EventKind.ROLL_BACK, f"{self._subject} failed: {reason}", for_parent(self._journal.run, refusal)) from None
 
 
 class RecordAttempt(Attempt):
@@ -149,6 +157,7 @@ class StepCall(NamedTuple):
 class ActionAttempt(Attempt):
     def __init__(self, host: ActionHost, journal: Journal, step: Step, call: StepCall, branch: Branch) -> None:
         super().__init__(host, journal, step)
+        self._host = host
         self._action = call.action
         self._circumstances = call
         self._finishing = host.participants.finishing
@@ -168,7 +177,7 @@ class ActionAttempt(Attempt):
 
     def _give_up(self, reason: str, refusal: BaseException | None = None) -> Step:
         if not self._circumstances.is_handled:
-            return super()._give_up(reason)
+            return super()._give_up(reason, refusal)
         # A refusal promises that nothing has happened, which only a compensation can make true after an earlier attempt.
         details = pack_failure(refusal if self._is_compensable else None, needs_compensation=self._is_compensable)
         return self._end(EventKind.GIVE_UP, StepState.FAILED, reason, details)
@@ -180,19 +189,30 @@ class ExternalAttempt(ActionAttempt):
 
     async def run(self) -> Step:
         self._retries, self._writes = self._action.durable_retries, StepWrites(self._action.name)
+        circumstances, left_s = self._circumstances, self._retries.timeout_s or REQUEST_TIMEOUT_S
+        invitation = TransactionHeader(self._life.gid, left_s, step_index=self._journal.index, is_committed=not circumstances.is_undecided)
+        self._requests = StepRequests(invitation, NOT_HANDLED * circumstances.is_handled)
         return await super().run()
 
     async def _call(self) -> bytes:
         args, kwargs = decode(self._step.arguments)
         if self._is_compensable:
             self._journal.unreported = self._branch
+        self._host.requests = self._requests
         try:
             with self._life.work_span("action", self._action.name, "saga"), with_branch_key(self._id), running_step(self._writes):
                 value = self._encode(await self._action.call_once(args, kwargs, self._on_overdue, is_apart=True))
                 self._life.calls.check_none_dropped()  # A replay would skip the step, and so miss its mistake.
+        except Exception as error:
+            if self._requests.failure is None or is_application_refusal(error):
+                raise
+            raise self._requests.error() or error from error  # A service's no vote says more than the status of its response.
         finally:
+            self._host.requests = None
             if self._abandoning is not None:
                 await cancel_all(self._abandoning)
+        if (failure := self._requests.error()) is not None:
+            raise failure
         if self._is_compensable:
             self._journal.unreported = self._branch._replace(details=value)
         return value
@@ -209,11 +229,12 @@ class ExternalAttempt(ActionAttempt):
         self._abandoning = asyncio.create_task(self._circumstances.abandon(release_run))
 
     def _failure(self, error: BaseException, earlier_cancellation_count: int) -> Failure:
-        is_clean = self._step.attempt_count == 0 and self._writes.is_clean(error)
+        is_clean = self._step.attempt_count == 0 and self._writes.is_clean(error) and not self._requests.may_have_joined
         return failure_of(error, earlier_cancellation_count, is_clean=is_clean, is_in_worker=True)
 
     def _give_up(self, reason: str, refusal: BaseException | None = None) -> Step:
-        if refusal is None or self._step.attempt_count or not self._journal.log.has_workflows or "cancel" not in self._action.handlers:
+        is_own_effect = not (self._step.attempt_count or self._requests.may_have_joined)
+        if refusal is None or not is_own_effect or not self._journal.log.has_workflows or "cancel" not in self._action.handlers:
             return super()._give_up(reason, refusal)
         # As in a plain saga, the function gets a first refusal that has left a write behind, once that write has been compensated.
         return self._end(EventKind.GIVE_UP, StepState.FAILED, reason, pack_failure(refusal, needs_compensation=True))

@@ -31,7 +31,8 @@ from quorate.transactions.application.sagas.attempts import (
     RecordAttempt,
     StepCall,
 )
-from quorate.transactions.application.sagas.failures import exception_of, unpack_failure
+from quorate.transactions.application.sagas.children import Children
+from quorate.transactions.application.sagas.failures import exception_of, for_parent, unpack_failure
 from quorate.transactions.application.sagas.journal import Journal, Suspended
 from quorate.transactions.model.errors import StepFailed, UnknownRun, error_text
 from quorate.transactions.model.owners import handlers_of, owner_of, plain_name
@@ -44,8 +45,8 @@ from quorate.transactions.model.sagas.values import decode, encode, is_equal
 UNREACHABLE_DELAY_S = 5.0
 """How long a run waits if its worker cannot reach the database of the next action, or of an outbox."""
 CANNOT_JOIN = (
-    "a durable saga cannot contain `begin()`, sessions, keys, messages, joined services or writes outside actions; use an action of a "
-    'database with mode="local", or do this work in a step inside `with detached():`'
+    "a durable saga cannot contain `begin()`, sessions, keys, messages, writes outside actions, or calls of joined services outside steps; "
+    'use an action of a database with mode="local", or do this work in a step inside `with detached():`'
 )
 NOT_IN_SEQUENCE = (
     "the operations of a durable saga must be called one after another by its function, and not from a step, another task or another "
@@ -56,6 +57,12 @@ CANCELLED = "an operation was cancelled, which a replay could not repeat; handle
 type SagaFunction = Callable[[Execution, Sequence[object], Mapping[str, object]], Awaitable[object]]
 RelaySignals = Callable[[SagaLog, str, Collection[str]], Awaitable[None]]
 """Delivers the signals that wait in one outbox for the run with this key, which has waited for these names."""
+
+
+def _read(step: Step) -> tuple[Any, Exception | None]:
+    if (exception := exception_of(step)) is not None:
+        return None, exception
+    return (step.arguments.decode(), decode(step.value)) if step.kind == StepKind.RECEIVE else decode(step.value), None
 
 
 class Execution(ActionHost):
@@ -115,7 +122,7 @@ class Execution(ActionHost):
             except (Refused, StepFailed) as refusal:
                 if isinstance(refusal, Refused) and not is_application_refusal(refusal):
                     raise
-                self._end(EventKind.ROLL_BACK, error_text(refusal))
+                self._end(EventKind.ROLL_BACK, error_text(refusal), for_parent(self.run, refusal))
             else:
                 self._end(EventKind.FINISH, data=encode("the result of the saga", result))
         except BaseException as error:
@@ -152,8 +159,8 @@ class Execution(ActionHost):
 
     # Operations
 
-    async def operate(self, operation: Callable[[], Awaitable[Step]]) -> Any:
-        """Carries out or replays an operation, and returns or raises what its step records."""
+    async def operate(self, operation: Callable[[], Awaitable[Step]], read: Callable[[Step], tuple[Any, Exception | None]] = _read) -> Any:
+        """Carries out or replays an operation, and returns or raises what `read` finds in its step."""
         journal = self._journal
         if self._is_in_operation or asyncio.current_task() is not self.life.scopes.holder:
             journal.stop(EventKind.HALT, NOT_IN_SEQUENCE)
@@ -166,9 +173,7 @@ class Execution(ActionHost):
         try:
             self._check_intact()
             self.life.calls.check_in_order()
-            step = await operation()
-            exception = exception_of(step)
-            value = None if exception is not None else decode(step.value)
+            value, exception = read(await operation())
         except Exception as error:
             raise journal.stop(EventKind.HALT, error_text(error)) from None
         except asyncio.CancelledError:
@@ -179,7 +184,7 @@ class Execution(ActionHost):
             self._is_in_operation = False
         if exception is not None:
             raise exception
-        return (step.arguments.decode(), value) if step.kind == StepKind.RECEIVE else value
+        return value
 
     def join(self) -> NoReturn:
         self.life.fail(refusal := BadRequest(CANNOT_JOIN))
@@ -240,6 +245,10 @@ class Execution(ActionHost):
     def _check_reversible(self) -> None:
         if self.life.last_step and not self._has_committed:
             raise BadRequest(f"{self.life.last_step} has no cancel handler, so only `saga.commit()` can follow it; commit, or declare one")
+
+    async def call_children(self, children: Children) -> Step:
+        self._check_reversible()
+        return await children.run(self._journal)
 
     async def record(self, name: str, function: Callable[[], object]) -> Step:
         step = self._journal.next_step(StepKind.RECORD, name) or Step(StepKind.RECORD, name, 0)

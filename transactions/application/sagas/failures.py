@@ -7,7 +7,7 @@ from quorate.errors import REGISTRY, BadRequest, Refused
 from quorate.logs import warn_once
 from quorate.transactions.model.errors import StepFailed
 from quorate.transactions.model.owners import plain_name
-from quorate.transactions.model.sagas.records import Step, StepState
+from quorate.transactions.model.sagas.records import Run, Step, StepState
 from quorate.transactions.model.sagas.values import decode, encode
 from quorate.transactions.model.values import TYPED, finish_lazy_import
 
@@ -31,6 +31,11 @@ def pack_failure(refusal: BaseException | None, *, needs_compensation: bool) -> 
 def pack_refusal(refusal: BaseException) -> bytes:
     """Returns the value of a refused step. A plain `Refused` needs only the step's error message."""
     return b"" if type(refusal) is Refused and vars(refusal) == {"details": {}} else _encode(refusal, False)
+
+
+def for_parent(run: Run, refusal: BaseException | None) -> bytes:
+    """Returns the data of a rollback, from which the parent of a child recreates the refusal."""
+    return pack_refusal(refusal) if isinstance(refusal, Refused) and run.is_child else b""
 
 
 def _encode(refusal: BaseException, needs_compensation: bool) -> bytes:

@@ -17,15 +17,15 @@ from quorate.transactions.model.errors import error_text
 from quorate.transactions.model.log import TEXT_LENGTH_MAX
 from quorate.transactions.model.owners import plain_name
 from quorate.transactions.model.records import Branch
-from quorate.transactions.model.sagas.commands import Accepted, AdvanceRun, Event, EventKind, ReportResult
+from quorate.transactions.model.sagas.commands import Accepted, AdvanceRun, Event, EventKind, Full, ReportResult
 from quorate.transactions.model.sagas.log import SagaLog
-from quorate.transactions.model.sagas.records import Run, Step, StepKind
+from quorate.transactions.model.sagas.records import RELATED, Run, Step, StepKind
 
 WRITE_BACKOFF_S = Backoff(0.1, 5.0)
 """The backoff while the cluster is unavailable. A worker keeps its results until they can be logged."""
 SPACE_BACKOFF_S = Backoff(1.0, 60.0, jitter=0.5)
 """The backoff of a run that waits for storage space, which it does without a worker."""
-POSTPONABLE = EventKind.ACTION, EventKind.RECORD, EventKind.FINISH, EventKind.RESTART
+POSTPONABLE = EventKind.ACTION, EventKind.RECORD, EventKind.CHILDREN, EventKind.FINISH, EventKind.RESTART
 """The events that a replay produces again, so that nothing is lost if they are refused."""
 ACTIONS = StepKind.ACTION, StepKind.COMPENSATE
 CHANGED = "restore the function and declare the change as a new version, or pass varying values through `saga.record`"
@@ -117,6 +117,8 @@ class Journal:
         self._sequence += 1
         command = AdvanceRun(self.run.gid, self.run.worker, self.run.epoch, self._sequence, (*self._queued, *events))
         result = await self._write(command, is_patient=is_patient, is_postponable=bool(events) and events[-1].kind in POSTPONABLE)
+        if isinstance(result, Full):
+            raise Overloaded("its children would exceed the limit on unfinished runs; it waits until other runs have ended")
         if not isinstance(result, Accepted):
             await self._report_result(is_patient=is_patient)
             return False
@@ -147,4 +149,6 @@ class Journal:
 def describe(kind: int, name: str) -> str:
     if kind in ACTIONS:
         return f"the {'action' if kind == StepKind.ACTION else 'cancel handler of'} {plain_name(name)}"
+    if kind in RELATED:
+        return f"the {StepKind(kind).name.lower()} {name}"
     return f"saga.{StepKind(kind).name.lower()}({', '.join(map(repr, name.splitlines()))})"

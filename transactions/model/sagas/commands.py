@@ -1,9 +1,10 @@
 """The commands and queries of durable sagas, and their results. A field named `run` holds either a run's gid or its key."""
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from enum import IntEnum
 from typing import Any, NamedTuple, Self
 
+from quorate.errors import BadRequest
 from quorate.transactions.model.commands import Command, Query
 from quorate.transactions.model.encoding import Done, Item, Record, Request, ResultTag, Unknown
 from quorate.transactions.model.sagas.records import Run
@@ -41,6 +42,8 @@ class EventKind(IntEnum):
     """The last attempt was interrupted through no fault of its own."""
     RESTART = 16
     """The run ends. The event's data is the `StartRun` of its successor."""
+    CHILDREN = 17
+    """The event's data is a `Family`, followed by a `ChildStart` for each child. It needs `STRICT_VERSION`."""
 
 
 ATTEMPT_ENDS = (EventKind.RETURNED, EventKind.REFUSED, EventKind.FAILED)
@@ -54,6 +57,14 @@ class Event(NamedTuple):
     data: bytes = b""
     """The arguments of a step, or else a result."""
     delay_ms: int = 0
+
+
+class ChildStart(NamedTuple):
+    saga: str
+    """See `Run.saga`."""
+    timeout_ms: int
+    retention_ms: int
+    arguments: bytes
 
 
 class Wakeup(NamedTuple):
@@ -99,6 +110,18 @@ class DeclaredSaga(NamedTuple):
     parameters: str
     """The names, separated by spaces. An optional one ends with "=". "**" accepts any name, and "/" is a parameter without a name."""
 
+    def check_arguments(self, arguments: Collection[str]) -> None:
+        """Raises BadRequest for argument names that would make the run stuck at once."""
+        parameters = self.parameters.split()
+        names = [each.removesuffix("=") for each in parameters if each != "**"]
+        if "/" in parameters:
+            raise BadRequest(f"{self.saga} has a positional-only parameter, so it cannot be started with arguments by name")
+        missing = [each for each in parameters if each in names and each not in arguments]
+        unknown = [] if "**" in parameters else [name for name in arguments if name not in names]
+        if missing or unknown:
+            problem = f"lacks {', '.join(missing)}" if missing else f"has the unknown name {unknown[0]!r:.80}"
+            raise BadRequest(f"arguments {problem}; the parameters of {self.saga} are: {', '.join(names) or 'none'}")
+
 
 class Intervention(IntEnum):
     CANCEL = 0
@@ -136,7 +159,7 @@ class OtherValue(Record, tag=ResultTag.DUPLICATE):
 
 
 class Full(Record, tag=ResultTag.TAKEN):
-    """The result of a signal for which the run has no room until it has read others."""
+    """The result of a signal for which the run has no room until it has read others, or of children that would exceed the limit of runs."""
 
 
 class Forgot(Record, tag=ResultTag.OK):
@@ -209,7 +232,7 @@ class ReportResult(Request[Done | Denied], tag=Command.REPORT_RESULT):
     value: bytes
 
 
-class AdvanceRun(Request[Accepted | Denied], tag=Command.ADVANCE_RUN):
+class AdvanceRun(Request[Accepted | Denied | Full], tag=Command.ADVANCE_RUN):
     """Applies all of a worker's events or none of them. A command whose sequence number is not new is a duplicate."""
 
     gid: str
@@ -266,6 +289,14 @@ class ForgetRuns(Request[Forgot], tag=Command.FORGET_RUNS):
     age_ms: int
 
 
+class JoinRun(Request[Done | Denied | OtherValue], tag=Command.JOIN_RUN):
+    """Adds a service's action to the pending step, or stores its result. A repeat with other bytes as arguments gets the first ones."""
+
+    gid: str
+    action: Sequence[object]
+    """The fields of a `JoinedAction`."""
+
+
 class DeclareSagas(Request[Done], tag=Command.DECLARE_SAGAS):
     """Stores the declarations of a worker's sagas, with the newest version of each last."""
 
@@ -274,7 +305,7 @@ class DeclareSagas(Request[Done], tag=Command.DECLARE_SAGAS):
 
 WorkflowCommand = ClaimLimitedRun | SendSignal | ReportResult
 """The commands that need `WORKFLOW_VERSION`."""
-StrictCommand = StartRunOnce | SignalRunOnce | DeclareSagas
+StrictCommand = StartRunOnce | SignalRunOnce | DeclareSagas | JoinRun
 """The commands that need `STRICT_VERSION`."""
 SignalCommand = SignalRun | SendSignal | SignalRunOnce
 RunCommand = StartRun | ClaimRun | AdvanceRun | WakeRuns | SignalRun | InterveneInRun | ForgetRuns | WorkflowCommand | StrictCommand

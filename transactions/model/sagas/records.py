@@ -4,13 +4,13 @@ A *run* is one start of a saga. Its *journal* has a step for each operation of t
 such functions, and each time that it claims a run, the run gets a new *epoch*.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from enum import IntEnum
 from hashlib import blake2b
 from typing import Any, NamedTuple
 from zlib import crc32
 
-from msgpack import unpackb
+from msgpack import Unpacker, unpackb
 
 from quorate.transactions.model.owners import handlers_of, plain_name
 from quorate.transactions.model.records import (
@@ -22,6 +22,7 @@ from quorate.transactions.model.records import (
     Mode,
     State,
     TransactionRecord,
+    began_ms,
     pack,
 )
 from quorate.transactions.model.resources import BRANCH_LENGTH_MAX
@@ -54,6 +55,10 @@ SEPARATOR = "\n"
 """Separates a signal's name from its ID, and the names that a step receives. Names and IDs are printable, so they do not contain it."""
 HISTORY_ERROR_LENGTH_MAX = 200
 """The length to which the errors of an ended run's steps are cut, because ended runs are numerous."""
+CHILDREN_MAX, CHILDREN_BYTES_MAX = 1_000, JOURNAL_BYTES_MAX // 2
+"""The maximum number of runs that one step calls, and the maximum size of their arguments, and of their results."""
+GID_PERIOD_MS = 30 * 24 * 3_600_000
+"""How much older than its run the time in a child's gid can be. It is well below the age at which databases delete rows."""
 STEM_LENGTH_MAX = BRANCH_LENGTH_MAX - len(f".{STEPS_MAX}")
 
 
@@ -85,12 +90,18 @@ class StepKind(IntEnum):
     RECEIVE = 12
     COMPENSATE = 13
     """The cancel handler of the preceding step, which has failed."""
+    CHILDREN = 17
+    """The step's `arguments` are a packed `Family`, and its `value` is a packed `ChildResult` for each child that has reported."""
+    PARENT = 18
+    """A child's function has returned, and its actions wait for the decision of the parent."""
 
 
 ATTEMPTED = frozenset((StepKind.ACTION, StepKind.RECORD, StepKind.COMPENSATE))
 """The kinds of steps that call a function of the application."""
 SIGNALLED = frozenset((StepKind.WAIT, StepKind.RECEIVE))
 TIMED = SIGNALLED | {StepKind.SLEEP}
+RELATED = frozenset((StepKind.CHILDREN, StepKind.PARENT))
+"""The kinds of steps that wait for other runs, without a timer."""
 
 
 class StepState(IntEnum):
@@ -131,6 +142,38 @@ class Step(NamedTuple):
         id = f"{plain_name(self.name)[:STEM_LENGTH_MAX]}.{index + 1}"
         result = self.value if self.state == StepState.DONE else UNREPORTED_RESULT
         return Branch(id, Mode.ACTION, "", self.name, self.arguments, result, worker, trace)
+
+
+class Family(NamedTuple):
+    """The children of one step."""
+
+    size: int
+    fingerprint: bytes
+    """Identifies the sagas and their arguments, for replays."""
+    is_atomic: bool
+    """True if the refusal of one dependent child rolls back the others."""
+
+
+class ChildResult(NamedTuple):
+    position: int
+    state: int
+    """DONE, REFUSED, or FAILED if the child's outcome is mixed."""
+    value: bytes
+    """The result, or the description of the refusal."""
+    error: str
+
+
+class JoinedAction(NamedTuple):
+    """A database action that another service has run for a step."""
+
+    step_index: int
+    branch_id: str
+    name: str
+    arguments: bytes
+    worker: str
+    is_tried: bool = False
+    """True once the service has reported the result, which it does only for a confirm handler."""
+    result: bytes = b""
 
 
 class Signal(NamedTuple):
@@ -201,6 +244,34 @@ class Run(NamedTuple):
     """True if the last claim was subject to the saga's concurrency limit."""
     may_linger: bool = False
     """True from the time at which the function gives a step up. The run ends only after the leader has found that the step has ended."""
+    parent: str = ""
+    """For a child, the name of its family (`family_name`)."""
+    position: int = 0
+    """The index of a child in its family."""
+    is_dependent: bool = False
+    """True if the parent was undecided when it called this child, whose actions then belong to the parent's outcome."""
+    has_mixed_child: bool = False
+    joined: tuple[JoinedAction, ...] = ()
+
+    @property
+    def is_child(self) -> bool:
+        """Unlike `parent`, this is known to clients. A child's id is its gid."""
+        return self.key.endswith(self.gid)
+
+    @property
+    def is_prepared(self) -> bool:
+        """True if a child waits for the decision of its parent, which may have seen its result. Nobody else can roll it back."""
+        return self.decision == ACTIVE and bool(self.steps) and self.steps[-1].kind == StepKind.PARENT
+
+    @property
+    def has_timer(self) -> bool:
+        return self.state == RunState.WAITING and ((step := self.pending) is None or step.kind not in RELATED)
+
+    def child_gid(self, step_index: int, position: int) -> str:
+        """Depends only on the journal, so that a child that is started again after a restore finds its rows in the databases."""
+        time_ms = began_ms(self.gid)
+        time_ms += max(0, self.steps[step_index].began_ms - time_ms) // GID_PERIOD_MS * GID_PERIOD_MS
+        return f"{time_ms:012x}{digest(self.gid, step_index, position)[:10].hex()}"
 
     @property
     def saga(self) -> str:
@@ -253,6 +324,8 @@ class Run(NamedTuple):
             size += len(step.arguments) + len(step.value) + len(step.error)
         for signal in self.signals:
             size += len(signal.value or b"")
+        for action in self.joined:
+            size += len(action.arguments) + len(action.result)
         return size
 
     def signal(self, key: str) -> Signal | None:
@@ -290,20 +363,31 @@ class Run(NamedTuple):
         journal = (Step(*row) for row in unpackb(self.history)) if self.history else self.steps
         steps = tuple(step._replace(arguments=b"", value=b"") for step in journal)
         signals = tuple(each._replace(value=each.value and b"") for each in self.signals)
-        return self._replace(arguments=b"", result=b"", steps=steps, signals=signals)
+        return self._replace(arguments=b"", result=b"", steps=steps, signals=signals, joined=())
 
     def as_transaction(self) -> TransactionRecord:
         """Returns the transaction whose branches are the actions that may have had an effect and need a second phase."""
         process = self.worker.partition(".")[0]
-        branches = tuple(
-            step.as_branch(index, process, self.trace)
-            for index, step in enumerate(self.steps)
-            if step.kind == StepKind.ACTION
-            and step.state not in _WITHOUT_EFFECT
-            and (self.decision != COMMITTED or ("confirm" in handlers_of(step.name) and step.state != StepState.FAILED))
-        )
+        branches: tuple[Branch, ...] = ()
+        for index, step in enumerate(self.steps):
+            if step.kind == StepKind.ACTION:
+                if step.state not in _WITHOUT_EFFECT and (
+                    self.decision != COMMITTED or (_is_confirmed(step.name) and step.state != StepState.FAILED)
+                ):
+                    branches += (step.as_branch(index, process, self.trace),)
+                if self.joined:
+                    branches += tuple(self._joined_branches(index))
+            elif step.kind == StepKind.CHILDREN and step.state not in _WITHOUT_EFFECT:
+                branches += (Branch(family_name("children", index + 1), Mode.CHILDREN, step.name),)
         decided_ms, reason = (0, "") if self.decision == ACTIVE else (self.since_ms, self.reason)
         return TransactionRecord(self.gid, "", self.began_ms, self.deadline_ms, 2, branches, self.transaction_state, decided_ms, reason)
+
+    def _joined_branches(self, step_index: int) -> Iterator[Branch]:
+        is_commit = self.decision == COMMITTED
+        for each in self.joined:
+            if each.step_index == step_index and (not is_commit or _is_confirmed(each.name)):
+                result = each.result if each.is_tried else UNREPORTED_RESULT
+                yield Branch(each.branch_id, Mode.ACTION, "", each.name, each.arguments, result, each.worker, self.trace)
 
     @property
     def transaction_state(self) -> State:
@@ -313,7 +397,23 @@ class Run(NamedTuple):
     def from_row(cls, row: Sequence[Any]) -> Run:
         *fields, steps, signals = row[:SHARED_FIELD_COUNT]
         fields += tuple(map(Step._make, steps)), tuple(map(Signal._make, signals)), *row[SHARED_FIELD_COUNT:]
-        return cls(*fields)
+        run = cls(*fields)
+        return run._replace(joined=tuple(map(JoinedAction._make, run.joined))) if run.joined else run
+
+
+def family_name(gid: str, step_index: int) -> str:
+    return f"{gid}.{step_index}"
+
+
+def child_results(step: Step) -> list[ChildResult]:
+    """Returns the results in the order in which the children have reported them."""
+    unpacker = Unpacker()
+    unpacker.feed(step.value)
+    return list(map(ChildResult._make, unpacker))
+
+
+def _is_confirmed(action: str) -> bool:
+    return "confirm" in handlers_of(action)
 
 
 def digest(*parts: object) -> bytes:

@@ -4,7 +4,7 @@ from dataclasses import asdict
 from typing import Any
 
 from quorate.transactions.model.sagas.log import SagaLog
-from quorate.transactions.model.sagas.records import TIMED, Run, RunState, StepKind
+from quorate.transactions.model.sagas.records import RELATED, TIMED, Run, RunState, StepKind
 from quorate.transactions.model.sagas.status import STATE_NAMES, status_of
 
 UNFINISHED, FAILING = "unfinished", "failing"
@@ -42,6 +42,8 @@ def waits_for(run: Run) -> str:
             return "an operator" if run.is_mixed else "its confirm handlers"
         case RunState.ROLLING_BACK, _:
             return "an operator" if run.is_mixed else "its cancel handlers"
+        case RunState.WAITING, step if step is not None and step.kind in RELATED:
+            return f"its children, {step.name}" if step.kind == StepKind.CHILDREN else f"its parent, {step.name}"
         case RunState.WAITING, step if step is not None and step.kind in TIMED:
             return "a timer" if step.kind == StepKind.SLEEP else f"the signal {' or '.join(map(repr, step.name.splitlines()))}"
     return "a retry" if run.state == RunState.WAITING else "its worker"

@@ -27,9 +27,11 @@ class SagaStepStatus:
     """One step in the journal of a durable saga's run."""
 
     kind: str
-    """`"action"`, `"record"`, `"sleep"`, `"wait"`, `"receive"`, `"commit"`, or `"compensate"` for a failed action's cancel handler."""
+    """`"action"`, `"record"`, `"sleep"`, `"wait"`, `"receive"`, `"commit"`, `"compensate"` for a failed action's cancel handler,
+    `"children"` for the sagas that the run has called, or `"parent"` while a child waits for its parent's decision.
+    """
     name: str
-    """The name of the action, the recorded value or the signals."""
+    """The name of the action, the recorded value, the signals or the called sagas, or the key of the parent."""
     state: str
     """`"pending"`, `"done"`, `"refused"`, `"timed out"`, `"failed"` or `"compensated"`."""
     began_ms: int
@@ -126,7 +128,7 @@ def status_of(run: Run) -> SagaStatus:
         reason=run.reason,
         began_ms=run.began_ms,
         since_ms=run.since_ms,
-        due_ms=run.due_ms if run.state == RunState.WAITING else None,
+        due_ms=run.due_ms if run.has_timer else None,
         deadline_ms=run.deadline_ms if run.decision == ACTIVE and run.deadline_ms else None,
         steps=tuple(map(_step_status, run.steps)),
         unread_signals=tuple(each.name for each in run.signals if not each.is_read),

@@ -111,8 +111,8 @@ class Decisions:
         self._unfinished_bytes = 0
         self.outcomes = Outcomes()
         self.locks = RowLocks()
-        self._releases: list[Steps[None]] = []
-        """The releases of row locks that the current command has left to its last steps. A transaction can hold all HELD_MAX locks."""
+        self._last_steps: list[Steps[None]] = []
+        """The long work that the current command has left to its end, such as releasing up to HELD_MAX row locks. It can add more."""
         self.idempotency_keys = IdempotencyKeys()
         self.on_decided: Callable[[str], None] | None = None
         """The callback that receives the gid when a transaction is decided and has open branches in other processes. Only the leader sets
@@ -389,7 +389,7 @@ class Decisions:
         self._on_branches_finished(now_ms, transaction)
 
     def _free_rows(self, gid: str, branches: Iterable[Branch]) -> None:
-        self._releases += [self.locks.release(gid, branch.id) for branch in branches if (gid, branch.id) in self.locks.branches]
+        self._last_steps += [self.locks.release(gid, branch.id) for branch in branches if (gid, branch.id) in self.locks.branches]
 
     def _remember(self, now_ms: int, transaction: TransactionRecord) -> None:
         gid, state, is_resolved = transaction.gid, transaction.state, transaction.is_resolved
@@ -437,7 +437,7 @@ class Decisions:
 
     def _is_holding(self, gid: str) -> bool:
         """Returns False if a reader has found a row lock that the current command is about to release."""
-        return not self._releases or (gid in self.unfinished and self.unfinished[gid].state != COMMITTED)
+        return not self._last_steps or (gid in self.unfinished and self.unfinished[gid].state != COMMITTED)
 
 
 def memory_bytes(transaction: TransactionRecord | None) -> int:

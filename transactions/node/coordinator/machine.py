@@ -253,9 +253,9 @@ class CoordinatorMachine(DtmDecisions, ExtendedMachine):
             result = Rejected(str(refusal)).row
         except (*MALFORMED, LookupError) as problem:
             result = _invalid(problem)
-        for release in self._releases:
-            yield from release
-        self._releases.clear()
+        for work in self._last_steps:
+            yield from work
+        self._last_steps.clear()
         return result
 
     def _carry_out(self, now_ms: int, command: ParticipantCommand, *, is_new: bool = False) -> Steps[tuple[object, ...]]:
@@ -453,7 +453,7 @@ class CoordinatorMachine(DtmDecisions, ExtendedMachine):
             yield
         self.dtm, self.services = dtm, dict(header.services)
         self.id, self.unfinished, self.outcomes, self.locks, self.runs = header.id, unfinished, outcomes, locks, runs
-        self._unfinished_bytes, self.idempotency_keys, self._releases = unfinished_bytes, idempotency_keys, []
+        self._unfinished_bytes, self.idempotency_keys, self._last_steps = unfinished_bytes, idempotency_keys, []
 
 
 def _runs_row(runs: Iterable[Run]) -> tuple[object, ...]:

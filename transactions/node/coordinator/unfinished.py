@@ -124,6 +124,8 @@ def _pending_branch(
     if branch.state == BranchState.HEURISTIC:
         cause = branch.note or ("it has no cancel handler" if branch.mode == Mode.ACTION else "")
         return PendingBranch(branch.id, participant(branch), True, 0, 0, 0, cause)
+    if branch.mode == Mode.CHILDREN:
+        return PendingBranch(branch.id, participant(branch), False, None, 0, 0, "waiting for the runs to end; `quorate sagas` lists them")
     attempts = driver.attempts(gid, branch.id) if driver is not None else None
     worker_count = len(driver.capable_workers(driver.as_assigned(gid, branch))) if driver is not None else None
     if branch.mode == Mode.DTM:  # The leader makes the attempt even if the service is not allowed, and then reports that as its error.
@@ -148,7 +150,7 @@ def _ownerless(driver: PhaseTwoDriver | None, unix_ms: int) -> list[Branch]:
     needed: defaultdict[str, list[Branch]] = defaultdict(list)
     for transaction in decided(driver.machine):
         if abs(unix_ms - transaction.decided_ms) >= HEARTBEAT_TIMEOUT_MS and transaction.gid not in driver.machine.dtm.unfinished:
-            for branch in transaction.open_branches:
+            for branch in (each for each in transaction.open_branches if each.mode != Mode.CHILDREN):
                 needed[capability(driver.as_assigned(transaction.gid, branch))].append(branch)
     for capabilities in {worker.capabilities for worker in driver.workers.values() if worker.lost_ms is None} if needed else ():
         for offered in capabilities:

@@ -23,7 +23,8 @@ from quorate.errors import BadRequest, QuorateError
 from quorate.transactions.model.commands import Decide
 from quorate.transactions.model.encoding import stamped
 from quorate.transactions.model.records import ACTIVE, COMMITTED, ROLLED_BACK, Branch, BranchState, State, TransactionRecord, pack
-from quorate.transactions.node.callbacks import Callbacks, ResponseKind, ServiceResponse
+from quorate.transactions.model.responses import FAILURE, ONGOING, ResponseKind, dtm_kind
+from quorate.transactions.node.callbacks import Callbacks, ServiceResponse
 from quorate.transactions.node.coordinator.driver import BACKOFF_MS, PhaseTwoDriver
 from quorate.transactions.node.coordinator.dtm.records import DONE, FINISHED, OPS, REFUSED, SKIPPED, UNDONE, DtmRecord, Kind, ReportCalls
 from quorate.transactions.node.groups import CALL_TIMEOUT_S
@@ -34,7 +35,6 @@ CALL_TIMEOUT_MS = 10_000
 """The default of `request_timeout`. dtm's is 3 s, but hanging up on a slow participant only adds a concurrent repeat to its load."""
 REPORT_INTERVAL_S = 0.05
 """The interval at which the ends of committed transactions are logged together, unless a caller is waiting."""
-ONGOING, FAILURE = b"ONGOING", b"FAILURE"
 SECRET_LENGTH_MIN = 6
 """The length from which a word of a caller's header or query value is masked where a participant's response repeats it."""
 TIMED_OUT = "timed out after its timeout_to_fail"
@@ -274,13 +274,9 @@ class DtmRunner:
             return ServiceResponse(ResponseKind.UNKNOWN, str(error))
         except (ValueError, TypeError) as error:  # Its message could contain a header.
             return ServiceResponse(ResponseKind.UNKNOWN, f"the request cannot be encoded: {type(error).__name__}")
-        if response.status == 425 or ONGOING in response.words:
-            kind = ResponseKind.WORKING
-        elif response.status == 409 or FAILURE in response.words:
-            kind = ResponseKind.REFUSED if call.can_refuse else ResponseKind.UNKNOWN
-        elif response.status == 200:
-            return ServiceResponse(ResponseKind.DONE)
-        else:
+        if (kind := dtm_kind(response.status, response.words)) is ResponseKind.DONE:
+            return ServiceResponse(kind)
+        if kind is ResponseKind.REFUSED and not call.can_refuse:
             kind = ResponseKind.UNKNOWN
         text = _masked(response.text, [*given.values(), *secrets])
         return ServiceResponse(kind, f"service {service} responded with {response.status} to {method} {url.raw_path}{text and f': {text}'}")

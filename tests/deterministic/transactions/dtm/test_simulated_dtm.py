@@ -2,7 +2,8 @@
 
 import pytest
 
-from quorate.transactions.node.callbacks import ResponseKind, ServiceResponse
+from quorate.transactions.model.responses import ResponseKind
+from quorate.transactions.node.callbacks import ServiceResponse
 from quorate.transactions.node.dtm import runner
 from quorate.transactions.node.dtm.runner import DtmRunner, Progress
 from tests.deterministic.transactions.dtm.simulated_dtm import Violation, campaign

@@ -11,7 +11,9 @@ __all__ = ["shop"]
 CALLS = {
     "book": lambda shop, saga: shop.book(),
     "attempt": lambda shop, saga: saga.attempt(shop.book),
+    "call": lambda shop, saga: saga.call(shop.order.child()),
     "commit": lambda shop, saga: saga.commit(),
+    "gather": lambda shop, saga: saga.gather([]),
     "receive": lambda shop, saga: saga.receive("paid"),
     "record": lambda shop, saga: saga.record("price", int),
     "restart": lambda shop, saga: shop.order.restart(saga),

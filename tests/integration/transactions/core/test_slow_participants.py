@@ -15,8 +15,9 @@ from quorate.transactions.application.core.status_checks import StatusCheckRespo
 from quorate.transactions.application.core.worker import ORDERS_MAX, Worker
 from quorate.transactions.model.records import Branch, Mode, pack
 from quorate.transactions.model.resources import DecidingResource
+from quorate.transactions.model.responses import ResponseKind
 from quorate.transactions.node.allowed_services import AllowedServices
-from quorate.transactions.node.callbacks import Callbacks, ResponseKind
+from quorate.transactions.node.callbacks import Callbacks
 from quorate.transactions.node.http_client import CALLS_MAX, HttpClient
 from tests.support.transactions.memory_database import MemoryDatabase, Server as MemoryServer
 from tests.support.waiting import PATIENCE_S, until

@@ -268,7 +268,7 @@ ROWS = [
 NOT_CALLED = {
     "It opens, closes or declares something, and does none of the application's work.": (
         "connect, embedded, AwaitableClient, Client.__aenter__ abort close start, Coordinator.__aenter__ close start database keys saga "
-        "finish_branches_in run_sagas, Database.outbox, Outbox.export, InMemoryBackend.close, SqlBackend.__aenter__ close, "
+        "http_action finish_branches_in run_sagas, Database.outbox, Outbox.export, InMemoryBackend.close, SqlBackend.__aenter__ close, "
         "RedisBackend.__aenter__ close, ZooKeeperBackend.__aenter__ close, DnsServer, alembic_filter, export, django.client, "
         "django.coordinator, django.run_worker, django.backend, django.async_backend"
     ),
@@ -282,7 +282,7 @@ NOT_CALLED = {
         "compare, get, range, put, delete, delete_range, nested, to_bytes, bounds, Balancer, BalancerPick, HashRing, Ketama, Maglev, "
         "Rendezvous, jump_hash, RateLimiter, DistributedRateLimiter.events, client_host, django.client_host, Guard, "
         "CircuitBreaker.call events switch, CircuitBreakerCall, retry, Retry, RetryBudget, Bulkhead, ConcurrencyLimiter, RequestBlock, "
-        "LimitedRequest, Throttle, branch_key, InMemoryBackend.expire_leases"
+        "LimitedRequest, Throttle, branch_key, InMemoryBackend.expire_leases, Saga.child, RemoteSaga"
     ),
     "It reports on running processes, or keeps data that lasts only as long as they do.": (
         "Election.events leading observe, Candidacy, ServiceClient.aiohttp httpx requests call call_held watch, Gossip, GossipMap, "
@@ -295,7 +295,7 @@ NOT_CALLED = {
     "It makes one of the contexts, or exists only in one.": (
         "Coordinator.join aiohttp_client requests, Transaction.invite record_vote, JoinedTransaction.__aenter__ invite record_vote vote, "
         "TransactionMiddleware, django.TransactionMiddleware, RateLimitMiddleware, django.rate_limit, "
-        "SagaContext.attempt commit receive record sleep wait, Saga.restart"
+        "SagaContext.attempt call commit gather receive record sleep wait, Saga.restart"
     ),
     "It is a statement of the session that it is given, and follows the rule for that session.": "claim_token",
 }

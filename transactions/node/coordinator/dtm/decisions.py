@@ -46,7 +46,7 @@ from quorate.transactions.node.coordinator.dtm.records import (
     ReportCalls,
 )
 from quorate.transactions.node.coordinator.dtm.table import DtmTable
-from quorate.transactions.node.coordinator.sagas.decisions import SagaDecisions
+from quorate.transactions.node.coordinator.sagas.families import FamilyDecisions
 
 PREPARED_TIMEOUT_MS = 35_000
 """dtm's default for the time after which a prepared transaction is rolled back, or a message is checked back."""
@@ -54,7 +54,7 @@ PREPARED_TIMEOUT_MS = 35_000
 _read_branch, _read_options = row_reader(DtmBranch), row_reader(Options)
 
 
-class DtmDecisions(SagaDecisions):
+class DtmDecisions(FamilyDecisions):
     """Adds the transactions of dtm's protocol to the coordinator's replicated state."""
 
     def __init__(self) -> None:

@@ -33,6 +33,7 @@ from quorate.transactions.model.sagas.records import (
     RETENTION_MS_MIN,
     SEPARATOR,
     WORKFLOW_VERSION,
+    JoinedAction,
     Run,
     RunState,
     StepKind,
@@ -53,7 +54,7 @@ FENCED = Denied("this worker does not hold the run")
 ID_IS_USED = Denied("it has already received a signal with this ID and another value; repeat that value, or give a new signal its own ID")
 
 _read_event, _read_wakeup = row_reader(commands.Event), row_reader(commands.Wakeup)
-_read_declared = row_reader(commands.DeclaredSaga)
+_read_declared, _read_joined = row_reader(commands.DeclaredSaga), row_reader(JoinedAction)
 
 
 class SagaDecisions(Decisions):
@@ -78,7 +79,7 @@ class SagaDecisions(Decisions):
             self.runs.put(transitions.restored(run))
 
     def restore_warning(self) -> str:
-        if not (count := sum(run.state < RunState.FINISHING for run in self.runs.unfinished.values())):
+        if not (count := sum(run.state < RunState.FINISHING and not run.is_prepared for run in self.runs.unfinished.values())):
             return ""
         return (
             f"{counted(count, 'unfinished run')} of durable sagas will be stuck until you run `quorate sagas retry --all`, which repeats "
@@ -105,6 +106,8 @@ class SagaDecisions(Decisions):
                 return command.reply(self._intervene(now_ms, command))
             case commands.WakeRuns():
                 return command.reply((yield from self._wake(now_ms, command)))
+            case commands.JoinRun():
+                return command.reply(self._join(now_ms, command))
             case commands.DeclareSagas():
                 return command.reply(self._declare(command))
             case commands.ForgetRuns():
@@ -119,6 +122,22 @@ class SagaDecisions(Decisions):
         self.mark_strict()
         for each in sagas:
             self.runs.declare(each)
+        return Done()
+
+    def _join(self, now_ms: int, command: commands.JoinRun) -> Done | Denied | OtherValue:
+        run, action = self.runs.unfinished.get(command.gid), _read_joined(command.action)
+        if run is None or run.decision == ROLLED_BACK:
+            return Denied("the run has ended or been rolled back")
+        if (known := next((each for each in run.joined if each.branch_id == action.branch_id), None)) is not None:
+            if known.arguments != action.arguments:
+                return OtherValue(known.arguments)
+            if known.is_tried or not action.is_tried:
+                return Done()
+        elif run.pending is None or (len(run.steps) - 1, run.pending.kind) != (action.step_index, StepKind.ACTION):
+            return Denied("the step that sent the request has ended")
+        elif max(map(len, (action.branch_id, action.name, action.worker))) > NOTE_LENGTH_MAX:
+            raise Refusal(f"the action {action.name!r:.200} has too long a name")
+        self._update(now_ms, transitions.with_joined(run, action))
         return Done()
 
     def _start_run_once(self, now_ms: int, command: commands.StartRunOnce) -> Started | Denied:
@@ -169,7 +188,7 @@ class SagaDecisions(Decisions):
         is_claimed = (run.worker, run.epoch, run.sequence) == (claim.worker, claim.epoch + 1, 0)
         return Accepted(run.state == RunState.RUNNING) if is_claimed else FENCED
 
-    def _advance(self, now_ms: int, command: commands.AdvanceRun) -> Accepted | Denied:
+    def _advance(self, now_ms: int, command: commands.AdvanceRun) -> Accepted | Denied | Full:
         run = self.runs.get(command.gid)
         if run is None or self._is_fenced(run, command):
             return FENCED
@@ -182,6 +201,8 @@ class SagaDecisions(Decisions):
             old = run._replace(sequence=command.sequence)
             run = transitions.advanced(old, events, now_ms, has_workflows=self.has_workflows, is_strict=self.is_strict)
             successor = self._successor(now_ms, old, events) if run.is_restarted else None
+            if run.state == RunState.WAITING and events[-1].kind == EventKind.CHILDREN and not self._call_children(now_ms, run, events[-1]):
+                return Full()
             run = self._update(now_ms, run)
             if successor is not None:
                 self.runs.put(successor)
@@ -189,6 +210,10 @@ class SagaDecisions(Decisions):
                     self._update(now_ms, transitions.cancelled(successor, run.successor_cancellation, now_ms))
                 self.runs.evict(self.outcomes.clock.steady_ms, 2)
         return Accepted(run.state == RunState.RUNNING)
+
+    def _call_children(self, now_ms: int, parent: Run, event: commands.Event) -> bool:
+        """Starts the children of the parent's last step, or returns False if there is no room for them. See families.py."""
+        raise NotImplementedError
 
     def _successor(self, now_ms: int, run: Run, events: list[commands.Event]) -> Run:
         data = next(each.data for each in events if each.kind == EventKind.RESTART)
@@ -275,6 +300,8 @@ class SagaDecisions(Decisions):
                 raise Refusal("--force cannot be used until `quorate upgrade finish` has been run")
             case Intervention.CANCEL if run.is_restarting:
                 self._update(now_ms, run._replace(successor_cancellation=reason or "it was cancelled"))
+            case Intervention.CANCEL if run.is_prepared:
+                return Denied(f"it has returned, and only its parent can decide it; cancel run {run.steps[-1].name} instead")
             case Intervention.CANCEL if run.decision == COMMITTED:
                 return Denied("it has committed")
             case Intervention.CANCEL:

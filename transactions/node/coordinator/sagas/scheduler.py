@@ -102,7 +102,7 @@ class Scheduler:
         elif self._declined.workers:
             self._declined.workers.pop(gid, None)
         # The wall clock is consulted once for each timer, and cannot add to its duration.
-        if run.state != RunState.WAITING:
+        if run.state != RunState.WAITING or not run.has_timer:
             due_ms[Timer.WAKEUP].pop(gid, None)
         elif gid not in due_ms[Timer.WAKEUP]:
             self._timers.set(Timer.WAKEUP, gid, now_ms + run.due_ms - max(unix_ms, run.since_ms))

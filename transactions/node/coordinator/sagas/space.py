@@ -15,7 +15,7 @@ from quorate.transactions.model.commands import Command
 from quorate.transactions.model.encoding import MALFORMED, STAMP, row_reader
 from quorate.transactions.model.records import BRANCH_BYTES_MAX
 from quorate.transactions.model.sagas.commands import Event, EventKind
-from quorate.transactions.model.sagas.records import Run, RunState
+from quorate.transactions.model.sagas.records import JoinedAction, Run, RunState
 from quorate.transactions.node.coordinator.sagas.table import RunTable, memory_bytes
 
 SMALL_BYTES = 1_024
@@ -52,6 +52,9 @@ class Space:
         """Returns True if a decoded command lets a run grow considerably."""
         if row[0] in _SIGNALS:
             return len(row[3]) > SMALL_BYTES
+        if row[0] == Command.JOIN_RUN:
+            action = JoinedAction(*row[2])
+            return len(action.arguments) > SMALL_BYTES and not action.is_tried
         if row[0] != Command.ADVANCE_RUN or (run := runs.unfinished.get(row[1])) is None:
             return False
         for event in map(_read_event, row[5]):
@@ -62,6 +65,8 @@ class Space:
                 self._large_steps.add((run.saga, run.pending.name))
             elif event.kind in (EventKind.ACTION, EventKind.RECORD):
                 return (is_large and event.step_index == len(run.steps)) or (run.saga, event.text) in self._large_steps
+            elif event.kind == EventKind.CHILDREN:
+                return True
             elif event.kind in (EventKind.FINISH, EventKind.RESTART):
                 return len(event.data) > SMALL_BYTES + run.value_bytes
         return False
@@ -71,7 +76,7 @@ class Space:
         run = None
         with suppress(*MALFORMED, LookupError):
             row = unpackb(command[STAMP.size :])
-            run = runs.find(row[1]) if row[0] in (Command.ADVANCE_RUN, *_SIGNALS) else None
+            run = runs.find(row[1]) if row[0] in (Command.ADVANCE_RUN, Command.JOIN_RUN, *_SIGNALS) else None
         if run is None:
             return False
         if exceeded_count != self._exceeded_count:

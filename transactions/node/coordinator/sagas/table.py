@@ -41,6 +41,10 @@ class RunTable:
         self.digests = Digests()
         self.declared: dict[str, DeclaredSaga] = {}
         """The sagas that workers have declared, by `Run.saga` and in the order of their latest declarations."""
+        self.families: dict[str, dict[str, None]] = {}
+        """The gids of the unfinished children, by `Run.parent`."""
+        self.unreported_counts: Counter[str] = Counter()
+        """For each family, the number of those that are not prepared."""
         self._gids: dict[str, str] = {}
         self._expiries: list[tuple[int, str]] = []
 
@@ -80,6 +84,18 @@ class RunTable:
         self.counts[kind] += change
         if not self.counts[kind]:
             self.counts.pop(kind)
+        if run.parent:
+            self._index_child(run, change)
+
+    def _index_child(self, run: Run, change: int) -> None:
+        self.unreported_counts[run.parent] += change * (not run.is_prepared)
+        members = self.families.setdefault(run.parent, {})
+        if change > 0:
+            members[run.gid] = None
+            return
+        del members[run.gid]
+        if not members:
+            del self.families[run.parent], self.unreported_counts[run.parent]
 
     def declare(self, saga: DeclaredSaga) -> None:
         self.declared.pop(saga.saga, None)
@@ -149,4 +165,10 @@ def _has_called(run: Run, action: str) -> bool:
 
 
 def memory_bytes(run: Run) -> int:
-    return RUN_BYTES + len(run.reason) + len(run.history) + run.value_bytes + STEP_BYTES * (len(run.steps) + len(run.signals))
+    return (
+        RUN_BYTES
+        + len(run.reason)
+        + len(run.history)
+        + run.value_bytes
+        + STEP_BYTES * (len(run.steps) + len(run.signals) + len(run.joined))
+    )

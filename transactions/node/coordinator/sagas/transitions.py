@@ -5,24 +5,35 @@ Invariants:
 - A run is decided once, and only the last step of its journal changes.
 - A signal is accepted once and read once. A `wait` closes its name, by a signal or by its timeout, whichever the log has first. Only
   a signal from an outbox can replace a timeout (`before_timeout`).
-- A waiting run always has a timer.
+- A waiting run has a timer, unless it waits for its children or its parent.
+- A dependent child does nothing that its parent's rollback could not undo, and is decided only by its parent once it has returned.
 """
 
 from typing import Any
 
-from quorate.transactions.model.encoding import Refusal
-from quorate.transactions.model.records import ACTIVE, BRANCH_BYTES_MAX, COMMITTED, LABEL_LENGTH_MAX, ROLLED_BACK, TIMEOUT_MS_MAX
-from quorate.transactions.model.sagas.commands import ATTEMPT_ENDS, Event, EventKind
+from msgpack import unpackb
+
+from quorate.transactions.model.encoding import Refusal, row_reader
+from quorate.transactions.model.owners import handlers_of, plain_name
+from quorate.transactions.model.records import ACTIVE, BRANCH_BYTES_MAX, COMMITTED, LABEL_LENGTH_MAX, ROLLED_BACK, TIMEOUT_MS_MAX, pack
+from quorate.transactions.model.sagas.commands import ATTEMPT_ENDS, ChildStart, Event, EventKind
 from quorate.transactions.model.sagas.records import (
     ACCOUNTED,
     ATTEMPTED,
+    CHILDREN_BYTES_MAX,
+    CHILDREN_MAX,
     DURATION_MS_MAX,
     JOURNAL_BYTES_MAX,
+    RELATED,
     RESTARTED,
+    RESTARTING,
     SEPARATOR,
     SIGNALLED,
     STEPS_MAX,
     TIMED,
+    ChildResult,
+    Family,
+    JoinedAction,
     Run,
     RunState,
     Signal,
@@ -42,8 +53,10 @@ PREDECESSOR_RETENTION_MS_MAX = 3_600_000
 """How long a restarted run is retained for late attempts, and never for longer than it has lived, so that a loop leaves only one or two."""
 RESTORED = "it was restored from a backup, and may have continued or been rolled back after the backup was taken"
 
-SURVIVALS = {EventKind.FAILED, EventKind.COMMIT, *TIMED}
+SURVIVALS = {EventKind.FAILED, EventKind.COMMIT, EventKind.CHILDREN, *TIMED}
 """The events besides a completed attempt which show that the run does not kill its worker."""
+
+_read_family, _read_child = row_reader(Family), row_reader(ChildStart)
 
 READY, RUNNING, WAITING, STUCK, CONFIRMING, FINISHING, CANCELLING, ROLLING_BACK, ENDED = RunState
 TRANSITIONS: dict[int, tuple[RunState, ...]] = {
@@ -77,7 +90,8 @@ def claimed(run: Run, worker: str, now_ms: int, *, has_workflows: bool = True) -
 def advanced(run: Run, events: list[Event], now_ms: int, *, has_workflows: bool, is_strict: bool) -> Run:
     """Applies a worker's events. A run that has been rolled back in the meantime takes only the result of its last attempt."""
     for event in events:
-        check_value(event.data)
+        if event.kind != EventKind.CHILDREN:
+            check_value(event.data)
         if not 0 <= event.delay_ms <= (DURATION_MS_MAX if has_workflows else TIMEOUT_MS_MAX) or len(event.text) > NOTE_LENGTH_MAX:
             raise Refusal(f"an event has an invalid delay or too long a text: {event!r:.100}")
         if run.lost_count and has_workflows and event.kind in SURVIVALS:
@@ -85,8 +99,10 @@ def advanced(run: Run, events: list[Event], now_ms: int, *, has_workflows: bool,
         if event.kind in ATTEMPT_ENDS:
             run = _after_attempt(run, event)
         elif run.state == RUNNING:
-            if event.kind > EventKind.HALT and not has_workflows:
+            if (event.kind > EventKind.HALT and not has_workflows) or (event.kind > EventKind.RESTART and not is_strict):
                 raise Refusal(f"the event {event.kind} cannot be used until `quorate upgrade finish` has been run")
+            if event.kind == EventKind.CHILDREN and event is not events[-1]:
+                raise Refusal("the call of children must be the last event of its command")
             if event.kind == EventKind.HALT:
                 # Another worker must not repeat an attempt that has just shown a mistake, because the attempt has effects.
                 is_harmless = run.pending is None or (run.sequence == len(events) == 1)
@@ -98,7 +114,18 @@ def advanced(run: Run, events: list[Event], now_ms: int, *, has_workflows: bool,
     return become(run, ROLLING_BACK, now_ms) if run.state == CANCELLING else run
 
 
+def _check_child(run: Run, event: Event) -> None:
+    if event.kind == EventKind.COMMIT and event.text == RESTARTING:
+        raise Refusal("a child cannot restart, because its parent is waiting for it; start it as a run of its own instead")
+    if run.is_dependent and event.kind == EventKind.COMMIT:
+        raise Refusal("a child cannot commit before its parent; remove its `saga.commit()`, or call it after the parent's")
+    if run.is_dependent and event.kind == EventKind.ACTION and "cancel" not in handlers_of(event.text):
+        raise Refusal(f"{plain_name(event.text)} needs a cancel handler in a child, because the parent can still roll back")
+
+
 def _after_event(run: Run, event: Event, now_ms: int, *, has_workflows: bool, is_strict: bool) -> Run:
+    if run.parent:
+        _check_child(run, event)
     match EventKind(event.kind):
         case EventKind.ACTION | EventKind.RECORD | EventKind.COMPENSATE:
             if run.pending is not None and event.step_index == len(run.steps) - 1:
@@ -116,6 +143,14 @@ def _after_event(run: Run, event: Event, now_ms: int, *, has_workflows: bool, is
         case EventKind.RELEASE:
             run = run._replace(backoff_count=run.backoff_count + bool(event.text))
             return become(run, WAITING if event.delay_ms else READY, now_ms, due_ms=now_ms + event.delay_ms, reason=event.text)
+        case EventKind.CHILDREN:
+            family, _ = read_children(event)
+            step = Step(event.kind, event.text, now_ms, pack(family))
+            return become(_with_step(run, event, step, is_strict=is_strict), WAITING, now_ms)
+        case EventKind.FINISH if run.is_dependent:
+            _check_next(run, event)
+            steps = (*run.steps, Step(StepKind.PARENT, run.parent.partition(".")[0], now_ms))
+            return become(run, WAITING, now_ms, steps=steps, result=event.data, deadline_ms=0)
         case EventKind.FINISH:
             _check_next(run, event)
             return become(run, FINISHING, now_ms, decision=COMMITTED, result=event.data)
@@ -130,9 +165,52 @@ def _after_event(run: Run, event: Event, now_ms: int, *, has_workflows: bool, is
         case EventKind.FORGIVE:
             return _with_last_step(run, forgiven_count=min(run.steps[-1].forgiven_count + 1, run.steps[-1].attempt_count))
         case EventKind.ROLL_BACK if run.decision == ACTIVE:
-            return become(run, ROLLING_BACK, now_ms, decision=ROLLED_BACK, reason=event.text)
+            return become(run, ROLLING_BACK, now_ms, decision=ROLLED_BACK, reason=event.text, result=event.data if run.parent else b"")
         case _:
             return _stuck(run, event.text, now_ms)
+
+
+def read_children(event: Event) -> tuple[Family, list[ChildStart]]:
+    if len(event.data) > CHILDREN_BYTES_MAX:
+        raise Refusal(f"the arguments of the children must be at most {CHILDREN_BYTES_MAX} bytes in total, got {len(event.data)}")
+    family, *rows = unpackb(event.data)
+    if not 0 < len(rows) == (family := _read_family(family)).size <= CHILDREN_MAX:
+        raise Refusal(f"one step can call 1 to {CHILDREN_MAX} children, got {len(rows)}")
+    return family, list(map(_read_child, rows))
+
+
+def with_child_result(run: Run, result: ChildResult) -> Run:
+    """Adds to the pending step. Its `error` is that of the first child that has not succeeded."""
+    step = run.steps[-1]
+    return _with_last_step(run, value=step.value + pack(result), error=step.error or result.error)
+
+
+def after_children(run: Run, now_ms: int, *, is_refused: bool) -> Run:
+    run = _completed(run, StepState.REFUSED if is_refused else StepState.DONE, run.steps[-1].value, run.steps[-1].error)
+    return become(run, READY, now_ms) if run.state == WAITING else run
+
+
+def decided_by_parent(run: Run, reason: str, now_ms: int) -> Run:
+    """Commits a prepared child, or rolls any child back if there is a reason."""
+    if not run.is_prepared:
+        return cancelled(run, reason, now_ms) if reason else run
+    run = _with_last_step(run, state=StepState.DONE)
+    if reason:
+        return become(run, ROLLING_BACK, now_ms, decision=ROLLED_BACK, reason=reason, result=b"")
+    return become(run, FINISHING, now_ms, decision=COMMITTED)
+
+
+def with_joined(run: Run, action: JoinedAction) -> Run:
+    """Adds or replaces an action of another service. After the commit, only those of the current step are still of use."""
+    check_value(action.arguments)
+    check_value(action.result)
+    kept = [each for each in run.joined if run.decision == ACTIVE or each.step_index == action.step_index]
+    run = run._replace(joined=tuple({each.branch_id: each for each in (*kept, action)}.values()))
+    if not action.is_tried:  # A result is never refused, because its work has been done.
+        _check_branch_count(run)
+        if run.value_bytes > JOURNAL_BYTES_MAX:
+            raise Refusal(f"the values of a run must be at most {JOURNAL_BYTES_MAX} bytes in total; pass references to the data instead")
+    return run
 
 
 def _after_attempt(run: Run, event: Event) -> Run:
@@ -201,7 +279,7 @@ def _is_waiting_for(run: Run, name: str) -> bool:
 
 def woken(run: Run, now_ms: int) -> Run:
     """Fires the timer of a waiting run, or stops waiting for the worker of a cancelled one."""
-    if run.state != WAITING:
+    if not run.has_timer:
         return become(run, ROLLING_BACK, now_ms) if run.state == CANCELLING else run
     match run.pending:
         case Step(kind=StepKind.WAIT, name=name):
@@ -228,7 +306,7 @@ def before_timeout(run: Run, name: str, written_ms: int) -> Run:
 
 def cancelled(run: Run, reason: str, now_ms: int) -> Run:
     """Rolls back a run on behalf of someone other than its worker, unless the run has been decided."""
-    if run.decision != ACTIVE:
+    if run.decision != ACTIVE or run.is_prepared:
         return run
     reason = f"{reason}; before that, {run.reason}" if run.reason else reason
     state = CANCELLING if run.state == RUNNING and run.pending is not None else ROLLING_BACK
@@ -237,7 +315,7 @@ def cancelled(run: Run, reason: str, now_ms: int) -> Run:
 
 def retried(run: Run, now_ms: int, *, has_workflows: bool) -> Run:
     """Continues a stuck run from the end of its journal, or ends the backoff of a failing one."""
-    is_in_wait = run.pending is not None and run.pending.kind in TIMED
+    is_in_wait = run.pending is not None and run.pending.kind in TIMED | RELATED
     if run.state != STUCK:
         return become(run, READY, now_ms) if run.state == WAITING and not is_in_wait else run
     if run.pending is not None:
@@ -249,13 +327,15 @@ def retried(run: Run, now_ms: int, *, has_workflows: bool) -> Run:
 
 
 def restored(run: Run) -> Run:
-    return _stuck(run, RESTORED, run.since_ms)._replace(deadline_ms=0) if run.state < FINISHING else run
+    return _stuck(run, RESTORED, run.since_ms)._replace(deadline_ms=0) if run.state < FINISHING and not run.is_prepared else run
 
 
 def after_phase_two(run: Run, now_ms: int, steady_ms: int, *, has_workflows: bool) -> Run:
     """Continues or ends a run that has no unfinished branches."""
     if run.state in (FINISHING, ROLLING_BACK) and not run.awaits_threads:
         history = run.packed_history() if has_workflows else b""
+        if run.joined or run.has_mixed_child:
+            run = run._replace(joined=(), is_mixed=run.is_mixed or run.has_mixed_child)
         return become(run, ENDED, now_ms, due_ms=steady_ms + run.retention_ms, arguments=b"", trace="", steps=(), history=history)
     return become(run, READY, now_ms) if run.state == CONFIRMING else run
 
@@ -266,10 +346,16 @@ def _with_step(run: Run, event: Event, step: Step, *, is_strict: bool) -> Run:
         # Unread signals have a limit of their own. If they counted here, their senders could make the run stuck.
         journal = run._replace(signals=tuple(each for each in run.signals if each.is_read)) if is_strict and run.signals else run
         _check_room(journal, step.arguments)
-    steps = (*run.steps, step)
-    if len(steps) > BRANCHES_MAX and run.decision == ACTIVE and sum(each.kind == StepKind.ACTION for each in steps) > BRANCHES_MAX:
+    run = run._replace(steps=(*run.steps, step))
+    if len(run.steps) + len(run.joined) > BRANCHES_MAX:
+        _check_branch_count(run)
+    return run
+
+
+def _check_branch_count(run: Run) -> None:
+    own_count = sum(each.kind in (StepKind.ACTION, StepKind.CHILDREN) for each in run.steps) if run.decision == ACTIVE else 0
+    if own_count + len(run.joined) > BRANCHES_MAX:
         raise Refusal(f"a run can call at most {BRANCHES_MAX} actions before it commits; do more work in each action")
-    return run._replace(steps=steps)
 
 
 def _with_last_step(run: Run, **changes: Any) -> Run:

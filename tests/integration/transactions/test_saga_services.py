@@ -1,0 +1,254 @@
+"""A step of a durable saga calls services over HTTP: ones with Quorate's middleware, and ones that are written for dtm."""
+
+import asyncio
+from contextlib import AsyncExitStack
+from types import SimpleNamespace
+
+import httpx
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import TestServer
+from fastapi import FastAPI, HTTPException
+from sqlalchemy import text
+
+from quorate import BadRequest
+from quorate.transactions import Coordinator, Refused, RolledBack, TransactionMiddleware
+from tests.support.transactions.services import cluster, new_stock, stock_of
+from tests.support.waiting import PATIENCE_S, until
+
+__all__ = ["cluster"]
+QUICK = {"backoff": 0.001, "backoff_max": 0.001}
+
+
+async def aiohttp_service(stack, coordinator, handle):
+    async def on_request(request):
+        return web.json_response(await handle(lambda status: type("Error", (web.HTTPError,), {"status_code": status})()))
+
+    app = web.Application(middlewares=[coordinator.aiohttp] if coordinator else [])
+    app.router.add_post("/", on_request)
+    return {"base_url": str((await stack.enter_async_context(TestServer(app))).make_url("/"))}
+
+
+async def fastapi_service(stack, coordinator, handle):
+    app = FastAPI()
+    app.add_middleware(TransactionMiddleware, coordinator=coordinator)
+
+    @app.post("/")
+    async def on_request():
+        return await handle(HTTPException)
+
+    return {"base_url": "http://warehouse", "transport": httpx.ASGITransport(app, raise_app_exceptions=False)}
+
+
+@pytest.fixture(params=[aiohttp_service, pytest.param(fastapi_service, marks=pytest.mark.full)])
+async def shop(request, cluster, tmp_path):
+    """The saga runs `shop.function`, its step `shop.step`, the service's handler `shop.handle`, and its action `shop.in_action`."""
+    shop = SimpleNamespace(url=await new_stock(None, tmp_path, "stock"), events=[], in_action=lambda: None)
+    caller, service = Coordinator(cluster, service="shop"), Coordinator(cluster, service="warehouse")
+    shop.database = service.database("warehouse", shop.url, mode="local")
+
+    @shop.database.action
+    async def take(session, count):
+        left = await session.scalar(text("UPDATE stock SET n = n - :count RETURNING n"), {"count": count})
+        shop.in_action()
+        return left
+
+    @take.cancel
+    async def put_back(session, count):
+        await session.execute(text("UPDATE stock SET n = n + :count"), {"count": count})
+        shop.events.append(f"put back {count}")
+
+    @caller.action(calls_services=True, **QUICK)
+    async def order():
+        return await shop.step()
+
+    @caller.saga("checkout", version=1)
+    async def checkout(saga):
+        return await shop.function(saga)
+
+    async def post():
+        return (await shop.http.post("/")).raise_for_status().json()
+
+    async def result():
+        return await (await checkout.start("7")).result(timeout=PATIENCE_S)
+
+    async def stuck_reason():
+        async def reason():
+            return (status := await run.status()).state == "stuck" and status.reason
+
+        run = await checkout.start("7")
+        return await until(reason, "the run is stuck")
+
+    vars(shop).update(take=take, order=order, post=post, result=result, stuck_reason=stuck_reason)
+    vars(shop).update(step=post, function=lambda saga: order(), handle=lambda error: take(3))
+    async with AsyncExitStack() as stack:
+        for block in caller, service, caller.run_sagas():
+            await stack.enter_async_context(block)
+        options = await request.param(stack, service, lambda error: shop.handle(error))
+        shop.http = await stack.enter_async_context(httpx.AsyncClient(event_hooks=caller.httpx, trust_env=False, verify=False, **options))
+        shop.stack = stack
+        yield shop
+
+
+async def test_the_actions_of_a_repeated_step_take_effect_once_and_are_undone_in_reverse_order(shop):
+    counts, seen = [], []
+
+    async def step():
+        counts[:] = 1, 1, 2
+        seen.append([await shop.post() for _ in range(3)])
+        if len(seen) < 3:
+            raise ConnectionError("the worker has crashed")
+
+    async def function(saga):
+        await shop.order()
+        await saga.record("stock", lambda: stock_of(shop.url))
+        raise Refused("no such customer")
+
+    shop.step, shop.function, shop.handle = step, function, lambda error: shop.take(counts.pop(0))
+    with pytest.raises(RolledBack, match="no such customer"):
+        await shop.result()
+
+    assert [[9, 8, 6]] * 3 == seen
+    assert (["put back 2", "put back 1", "put back 1"], 10) == (shop.events, await stock_of(shop.url))
+
+
+@pytest.mark.parametrize("place", ["action", "handler"])
+@pytest.mark.parametrize(("failure", "is_retried"), [(409, False), (429, True), (503, True), (LookupError, True)])
+async def test_a_failed_request_is_retried_unless_its_status_is_final(shop, place, failure, is_retried):
+    failures = [failure]
+
+    async def handle(error):
+        def fail():
+            if failures:
+                raise error(failures.pop()) if isinstance(failure, int) else failures.pop()
+
+        shop.in_action = fail if place == "action" else lambda: None
+        left = await shop.take(3)
+        fail()
+        return left
+
+    shop.handle = handle
+    if is_retried:
+        assert 7 == await shop.result() == await stock_of(shop.url)
+    else:
+        with pytest.raises(RolledBack, match="voted no"):
+            await shop.result()
+        assert 10 == await stock_of(shop.url)
+
+
+async def test_a_refusal_rolls_back_although_the_framework_responds_with_its_error_page(shop):
+    def refuse():
+        raise Refused("sold out")
+
+    shop.in_action = refuse
+    with pytest.raises(RolledBack, match="sold out"):
+        await shop.result()
+    assert 10 == await stock_of(shop.url)
+
+
+async def test_a_repeat_with_other_arguments_rolls_back(shop):
+    counts = [1, 2]
+
+    async def step():
+        await shop.post()
+        raise ConnectionError
+
+    shop.step, shop.handle = step, lambda error: shop.take(counts.pop())
+    with pytest.raises(RolledBack, match="its arguments differ"):
+        await shop.result()
+    assert (["put back 2"], 10) == (shop.events, await stock_of(shop.url))
+
+
+async def test_a_step_after_the_commit_also_takes_effect_once(shop):
+    seen = []
+
+    async def step():
+        seen.append(await shop.post())
+        return seen[1]
+
+    async def function(saga):
+        await saga.commit()
+        return await shop.order()
+
+    shop.step, shop.function = step, function
+    assert 7 == await shop.result() == await stock_of(shop.url)
+
+
+async def test_work_that_a_repeat_could_not_skip_is_refused(shop):
+    async def handle(error):
+        try:
+            async with shop.database.session() as session:
+                await session.execute(text("UPDATE stock SET n = 0"))
+        except BadRequest:
+            raise error(500) from None
+
+    shop.handle = handle
+    assert "can contain only actions" in await shop.stuck_reason()
+    assert 10 == await stock_of(shop.url)
+
+
+async def test_a_step_whose_failure_the_function_handles_cannot_let_a_service_join(shop):
+    shop.function = lambda saga: saga.attempt(shop.order)
+    assert "call the step in a child saga" in await shop.stuck_reason()
+    assert 10 == await stock_of(shop.url)
+
+
+async def test_a_service_without_the_middleware_is_called_only_once(shop):
+    async def handle(error):
+        shop.events.append("called")
+
+    url = (await aiohttp_service(shop.stack, None, handle))["base_url"]
+    http = await shop.stack.enter_async_context(httpx.AsyncClient(event_hooks=shop.http.event_hooks, trust_env=False, verify=False))
+    shop.step = lambda: http.post(url)
+    assert "lacks the middleware" in await shop.stuck_reason()
+    assert ["called"] == shop.events
+
+
+async def test_concurrent_requests_of_one_step_are_refused(shop):
+    shop.step = lambda: asyncio.gather(shop.post(), shop.post())
+    assert "one request at a time" in await shop.stuck_reason()
+
+
+@pytest.mark.parametrize(
+    ("responses", "result", "ops"),
+    [
+        ([(425, ""), (500, ""), (302, ""), (200, "ONGOING"), (200, '{"id": 5}')], {"id": 5}, ["action"] * 5),
+        ([(409, "no seats"), (500, ""), (409, ""), (200, "")], "no seats", ["action", *["compensate"] * 3]),
+        ([(200, '{"dtm_result": "FAILURE"}'), (200, "")], "FAILURE", ["action", "compensate"]),
+    ],
+)
+async def test_an_http_action_is_called_as_dtm_calls_it(cluster, responses, result, ops):
+    requests, left = [], [*responses]
+
+    async def on_request(request):
+        requests.append((request.path, dict(request.query), await request.json(), request.headers["Authorization"]))
+        status, body = left.pop(0)
+        return web.Response(status=status, text=body, content_type="application/json", headers={"Location": "/elsewhere"})
+
+    app = web.Application()
+    app.router.add_post("/{path}", on_request)
+    coordinator = Coordinator(cluster, service="shop")
+    async with TestServer(app) as server:
+        action, compensate = (str(server.make_url(path)) for path in ("/action?class=first", "/compensate?class=first"))
+        book = coordinator.http_action("book", action, cancel=compensate, headers={"Authorization": "secret"}, **QUICK)
+
+        @coordinator.saga("trip", version=1)
+        async def trip(saga):
+            try:
+                return await book({"seats": 2})
+            except Refused as refusal:
+                return result in refusal.message and result
+
+        async with coordinator, coordinator.run_sagas():
+            run = await trip.start("7")
+            assert result == await run.result(timeout=PATIENCE_S)
+            gid = (await run.status()).gid
+
+    query = {"class": "first", "gid": gid, "trans_type": "saga", "branch_id": "book.1"}
+    assert [(f"/{op}", query | {"op": op}, {"seats": 2}, "secret") for op in ops] == requests
+
+
+@pytest.mark.parametrize("urls", [("warehouse/take", None), ("http://warehouse/take", "ftp://warehouse"), (None, None)])
+def test_an_http_action_needs_urls(urls):
+    with pytest.raises(BadRequest, match="a URL that begins with http"):
+        Coordinator("127.0.0.1:1", service="shop").http_action("take", urls[0], cancel=urls[1])
