@@ -1,4 +1,4 @@
-"""Places orders in every transaction mode, and then compares the totals that the three services report.
+"""Places orders in every transaction mode, and then compares the totals that the services report.
 
 Some of the orders exceed the stock. The exit code is 0 if every order took effect in all services or in none, and if each order's outcome
 matches the response that the customer received. Otherwise the exit code is 1.
@@ -17,12 +17,12 @@ from uuid import uuid4
 
 import httpx
 
-SHOP, WAREHOUSE, BANK = os.environ["SHOP"], os.environ["WAREHOUSE"], os.environ["BANK"]
+SHOP, WAREHOUSE, BANK, COURIER = (os.environ[name] for name in ("SHOP", "WAREHOUSE", "BANK", "COURIER"))
 PRICE = 100
 SOLD, REFUSED = "sold", "refused"
 TOO_MANY = 10**10
 """A quantity that is larger than any stock level."""
-MODES = ("xa", "3pc", "at", "tcc", "saga", "messages", "outbox")
+MODES = ("xa", "3pc", "at", "tcc", "saga", "durable", "messages", "outbox")
 BY_MESSAGE = ("messages", "outbox")
 """The modes in which the warehouse and the bank cannot refuse an order. Customers never order `TOO_MANY` in these modes."""
 
@@ -54,21 +54,24 @@ class Customer:
 
 
 class Accounts(NamedTuple):
-    """The totals that the three services report."""
+    """The totals that the services report."""
 
     orders: dict[str, dict[str, int]]
     pieces: dict[str, int]
     cents: dict[str, int]
+    shipped: int
+    """The pieces that the courier has booked. Only the durable saga calls it."""
 
     def sold(self, mode: str) -> int:
         return sum(self.orders[mode].values())
 
     def agree(self, mode: str) -> bool:
-        return (self.pieces[mode], self.cents[mode]) == (self.sold(mode), self.sold(mode) * PRICE)
+        is_shipped = mode != "durable" or self.shipped == self.sold(mode)
+        return is_shipped and (self.pieces[mode], self.cents[mode]) == (self.sold(mode), self.sold(mode) * PRICE)
 
 
 async def settled_accounts(http: httpx.AsyncClient, timeout: float) -> Accounts:
-    """Polls the totals of the three services, and returns them once they agree or the timeout has expired.
+    """Polls the totals of the services, and returns them once they agree or the timeout has expired.
 
     The totals can differ for a while. Messages take time to arrive, and if a process has died, other processes have to finish its
     transaction branches.
@@ -76,7 +79,7 @@ async def settled_accounts(http: httpx.AsyncClient, timeout: float) -> Accounts:
     deadline = time.monotonic() + timeout
     while True:
         try:
-            responses = [await http.get(url) for url in (f"{SHOP}/orders", f"{WAREHOUSE}/taken", f"{BANK}/taken")]
+            responses = [await http.get(url) for url in (f"{SHOP}/orders", f"{WAREHOUSE}/taken", f"{BANK}/taken", f"{COURIER}/taken")]
             accounts = Accounts(*(response.raise_for_status().json() for response in responses))
             if all(accounts.agree(mode) for mode in MODES) or time.monotonic() > deadline:
                 return accounts

@@ -1,7 +1,6 @@
-# A shop of three services with their databases and a broker. See README.md for what to try.
+# A shop of four services with their databases and a broker. See README.md for what to try.
 #   docker-compose up --build --detach      (or: docker compose up ...)
 #   docker-compose run --rm customers
-version: "3.8"
 
 x-python: &python
   image: ${SHOP_IMAGE:-quorate-shop:local}
@@ -27,6 +26,7 @@ x-service-environment: &service-environment
   SHOP: http://shop:8000
   WAREHOUSE: http://warehouse:8000
   BANK: http://bank:8000
+  COURIER: http://courier:8000
 
 x-node: &node
   <<: *python
@@ -73,11 +73,23 @@ services:
     command: [uvicorn, "part:app", --host, 0.0.0.0]
     environment: {<<: *service-environment, NAME: bank, DATABASE: "postgresql+asyncpg://shop:shop@postgresql/bank"}
 
+  courier:
+    image: node:26-slim
+    restart: always
+    command: [node, /shop/courier.mjs]
+    environment: {HOST: 0.0.0.0, DATABASE: /data/courier.db}
+    volumes: [".:/shop:ro", "courier:/data"]
+    healthcheck: {test: [CMD, bash, -c, ": </dev/tcp/127.0.0.1/8000"], interval: 2s, retries: 30}
+
   customers:  # not started by `up`
     <<: *python
     restart: "no"
     profiles: [customers]
-    depends_on: {shop: {condition: service_healthy}, warehouse: {condition: service_healthy}, bank: {condition: service_healthy}}
+    depends_on:
+      shop: {condition: service_healthy}
+      warehouse: {condition: service_healthy}
+      bank: {condition: service_healthy}
+      courier: {condition: service_healthy}
     volumes: [".:/shop:ro"]
     entrypoint: [python, customers.py]
     environment: *service-environment
@@ -129,6 +141,7 @@ services:
     healthcheck: {test: [CMD, bash, -c, ": </dev/tcp/127.0.0.1/5672"], interval: 2s, retries: 90}
 
 volumes:
+  courier:
   n1:
   n2:
   n3:

@@ -17,7 +17,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from quorate.transactions import Coordinator, TransactionMiddleware
 
 NAME, DATABASE, START = os.environ["NAME"], os.environ["DATABASE"], 1_000_000_000
-GOODS = ("xa", "3pc", "at", "tcc", "saga", "messages", "outbox")
+GOODS = ("xa", "3pc", "at", "tcc", "saga", "durable", "messages", "outbox")
 """Each mode has its own balance, so that a discrepancy shows which mode caused it."""
 
 coordinator = Coordinator(os.environ["QUORATE_ENDPOINTS"], service=NAME)
@@ -50,6 +50,19 @@ async def use(session: AsyncSession, amount: int) -> None:
 @reserve.cancel
 async def release(session: AsyncSession, amount: int) -> None:
     await session.execute(text("UPDATE part SET free = free + :n, held = held - :n WHERE goods = 'tcc'"), {"n": amount})
+
+
+# The shop's durable saga: an action and its compensation
+
+
+@local.action
+async def deduct(session: AsyncSession, amount: int) -> None:
+    await take(session, "durable", amount)
+
+
+@deduct.cancel
+async def refund(session: AsyncSession, amount: int) -> None:
+    await take(session, "durable", -amount)
 
 
 # Messages: deductions for orders that the shop has already stored
@@ -122,8 +135,10 @@ async def on_take(mode: str, amount: int) -> None:
                 await take(session, mode, amount)
         case "tcc":
             await reserve(amount)
+        case "durable":
+            await deduct(amount)
         case _:
-            raise HTTPException(404, f'unknown mode {mode!r:.80}; use "xa", "3pc", "at" or "tcc"')
+            raise HTTPException(404, f'unknown mode {mode!r:.80}; use "xa", "3pc", "at", "tcc" or "durable"')
 
 
 # In the saga, the following endpoints act as a third-party service that supports idempotency keys but not transactions.

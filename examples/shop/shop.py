@@ -14,9 +14,9 @@ from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncSession
 
 from quorate import QuorateError
-from quorate.transactions import Coordinator, RabbitMQ, Refused, branch_key
+from quorate.transactions import Coordinator, RabbitMQ, Refused, RolledBack, SagaContext, branch_key
 
-WAREHOUSE, BANK, DATABASE = os.environ["WAREHOUSE"], os.environ["BANK"], os.environ["DATABASE"]
+WAREHOUSE, BANK, COURIER, DATABASE = (os.environ[name] for name in ("WAREHOUSE", "BANK", "COURIER", "DATABASE"))
 PRICE = 100
 
 coordinator = Coordinator(os.environ["QUORATE_ENDPOINTS"], service="shop")
@@ -127,6 +127,27 @@ async def sell_saga(order: str, pieces: int) -> None:
         await book(BANK, pieces * PRICE)
 
 
+# Durable saga: continues after a crash, across the Python services and the courier, which is written in Node.js
+
+take_and_charge = coordinator.action(call_services, calls_services=True, timeout=10, backoff_max=2)
+book_parcel = coordinator.http_action("book_parcel", f"{COURIER}/book", cancel=f"{COURIER}/cancel", backoff_max=2)
+
+
+@coordinator.saga("checkout", version=1)
+async def checkout(saga: SagaContext, pieces: int) -> None:
+    await record_order("durable", saga.id, pieces)
+    await take_and_charge("durable", pieces)
+    await book_parcel({"pieces": pieces})
+
+
+async def sell_durable(order: str, pieces: int) -> None:
+    run = await checkout.start(order, pieces)
+    try:
+        await run.result(timeout=20)
+    except RolledBack as error:
+        raise Refused(error.message) from None
+
+
 # Transactional messages: the order is stored first, and the other services process it asynchronously
 
 
@@ -149,6 +170,7 @@ MODES = {
     "at": sell_at,
     "tcc": sell_tcc,
     "saga": sell_saga,
+    "durable": sell_durable,
     "messages": sell_messages,
     "outbox": sell_outbox,
 }
@@ -158,7 +180,7 @@ MODES = {
 async def running(app: FastAPI) -> AsyncIterator[None]:
     async with local.engine.begin() as connection:
         await connection.execute(text("CREATE TABLE IF NOT EXISTS orders (id VARCHAR(40) PRIMARY KEY, way VARCHAR(20), pieces BIGINT)"))
-    async with transactional_client, plain_client, coordinator:
+    async with transactional_client, plain_client, coordinator, coordinator.run_sagas():
         yield
 
 

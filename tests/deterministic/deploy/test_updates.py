@@ -14,8 +14,9 @@ from tests.support.paths import ROOT
 @pytest.mark.parametrize("file", ["docker-compose.yml", "docker-compose.proxy.yml", "examples/shop/docker-compose.yml"])
 def test_exactly_one_service_builds_each_image(file: str) -> None:
     services = yaml.safe_load((ROOT / file).read_text())["services"].values()
+    own = {each["image"] for each in services if "quorate" in each["image"]}
 
-    assert sorted({each["image"] for each in services}) == sorted(each["image"] for each in services if "build" in each)
+    assert sorted(own) == sorted(each["image"] for each in services if "build" in each)
 
 
 @pytest.mark.parametrize("file", ["docker-compose.yml", "docker-compose.proxy.yml"])

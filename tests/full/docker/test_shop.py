@@ -9,7 +9,7 @@ import pytest
 
 from tests.full.docker.compose import TEST_S, Compose, missing
 
-PARTS = ("shop", "warehouse", "bank", "postgresql", "mariadb", "rabbitmq", "n1")
+PARTS = ("shop", "warehouse", "bank", "courier", "postgresql", "mariadb", "rabbitmq", "n1")
 
 pytestmark = [
     pytest.mark.timeout(TEST_S),
@@ -66,4 +66,4 @@ def test_each_order_is_atomic_whichever_container_is_killed(compose: Compose) ->
     table = docker("logs", customers)
 
     assert "0" == code.strip(), table
-    assert 7 == table.count("right"), table
+    assert 8 == table.count("right"), table
