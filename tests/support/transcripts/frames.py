@@ -16,6 +16,7 @@ from quorate.cluster.client.client import Client
 from quorate.cluster.client.connection import Connection
 from quorate.cluster.config.settings import AccessConfig
 from quorate.cluster.kv_api import commands
+from quorate.cluster.kv_api.limits import CHOSEN_LEASE_ID_MIN
 from quorate.cluster.security.access.secrets import PasswordChecker
 from quorate.cluster.wire.methods import Method
 from quorate.errors import QuorateError
@@ -138,6 +139,7 @@ def _run(seed: int, share_of: Callable[[StreamEnd], float], *, calls_every_metho
         with MonkeyPatch.context() as patch, redirect_stderr(StringIO()), SimulatedCluster(seed, settings, trace=True) as cluster:
             if seed % 2:
                 use_certificates(patch, CERTIFICATES)
+                patch.setattr("quorate.cluster.kv.permissions.UNUSED_LEASE_ID", CHOSEN_LEASE_ID_MIN)  # Each process draws its own.
                 patch.setattr(PasswordChecker, "matches", AsyncMock(return_value=False))  # It would use a real thread.
                 for host in cluster.hosts.values():
                     host.config = host.config.model_copy(update={"access": AccessConfig(mode="required", administrators=(USER,))})
