@@ -13,6 +13,7 @@ from sqlalchemy import text
 
 from quorate import BadRequest
 from quorate.transactions import Coordinator, Refused, RolledBack, TransactionMiddleware
+from quorate.transactions.model.administration import Administration
 from tests.support.transactions.services import cluster, new_stock, stock_of
 from tests.support.waiting import PATIENCE_S, until
 
@@ -172,6 +173,16 @@ async def test_a_step_after_the_commit_also_takes_effect_once(shop):
 
     shop.step, shop.function = step, function
     assert 7 == await shop.result() == await stock_of(shop.url)
+
+
+async def test_an_operator_finds_the_runs_that_may_still_need_an_action_of_a_service(shop, cluster):
+    async def function(saga):
+        await shop.order()
+        raise LookupError("a faulty release")
+
+    shop.function = function
+    await shop.stuck_reason()
+    assert 1 == len(await Administration(cluster).with_action("warehouse.take", limit=9))
 
 
 async def test_work_that_a_repeat_could_not_skip_is_refused(shop):

@@ -161,7 +161,8 @@ class RunTable:
 
 
 def _has_called(run: Run, action: str) -> bool:
-    return any(step.kind == StepKind.ACTION and names_action(action, step.name) for step in run.steps)
+    names = [step.name for step in run.steps if step.kind == StepKind.ACTION] + [each.name for each in run.joined]
+    return any(names_action(action, name) for name in names)
 
 
 def memory_bytes(run: Run) -> int:
