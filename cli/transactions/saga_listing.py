@@ -11,6 +11,8 @@ from quorate.transactions.model.sagas.records import Run
 from quorate.transactions.model.sagas.report import condition, reason_of, waits_for
 from quorate.transactions.model.sagas.status import SagaSummary, outcome_of, status_of
 
+RUN_COLUMNS = [Column(title, title in ("VERSION", "SINCE")) for title in ("RUN", "VERSION", "STATE", "SINCE", "WAITS FOR", "WHY")]
+
 
 def show_runs(summaries: Sequence[SagaSummary], runs: Sequence[Run]) -> None:
     if summaries:
@@ -18,8 +20,7 @@ def show_runs(summaries: Sequence[SagaSummary], runs: Sequence[Run]) -> None:
         output.table([Column("SAGA"), *numbers], list(map(_summary_row, summaries)))
         output.line()
     if runs:
-        columns = [Column(title, title in ("VERSION", "SINCE")) for title in ("RUN", "VERSION", "STATE", "SINCE", "WAITS FOR", "WHY")]
-        output.table(columns, list(map(_run_row, runs)))
+        output.table(RUN_COLUMNS, list(map(_run_row, runs)))
     for each in summaries:
         if each.ownerless_count:
             output.error_line(f"warning: no connected worker offers version {each.version} of {each.name}, so its runs cannot continue")
@@ -37,11 +38,12 @@ def _run_row(run: Run) -> list[str]:
     return [run.key, str(run.version), state, elapsed(run.since_ms, unix_ms()), waits_for(run), reason_of(run)]
 
 
-def show_run(run: Run, addressed: Callable[[str], str]) -> None:
+def show_run(run: Run, relatives: Sequence[Run], addressed: Callable[[str], str]) -> None:
     status = status_of(run)
     facts = {
         "run": f"{run.key}, version {run.version}",
         "transaction": run.gid,
+        "parent": next((each.key for each in relatives if each.gid == status.parent), status.parent),
         "started": local_time(run.began_ms),
         "state": f"{status.state} since {local_time(run.since_ms)}",
         "outcome": status.outcome.value,
@@ -60,6 +62,8 @@ def show_run(run: Run, addressed: Callable[[str], str]) -> None:
             for number, step in enumerate(status.steps, 1)
         )
         output.line(f"\n{output.plain_table(columns, rows)}")
+    if children := [_run_row(each) for each in relatives if each.gid != status.parent]:
+        output.line(f"\nunfinished children:\n{output.plain_table(RUN_COLUMNS, children)}")
     if status.state == "stuck":
         output.line(addressed(f"\nonce the cause is fixed, run `quorate sagas retry {shlex.quote(run.key)}`"))
     elif status.state in ("confirming", "compensating"):

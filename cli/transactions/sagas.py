@@ -22,7 +22,7 @@ lazy from quorate.transactions.model.records import is_gid
 lazy from quorate.transactions.model.sagas.commands import ForgetRuns, Intervention
 lazy from quorate.transactions.model.sagas.log import SagaLog
 lazy from quorate.transactions.model.sagas.records import Run, RunState
-lazy from quorate.transactions.model.sagas.report import UNFINISHED, URGENT, as_json, reason_of, select_runs
+lazy from quorate.transactions.model.sagas.report import UNFINISHED, URGENT, as_json, reason_of, relatives, select_runs
 lazy from quorate.transactions.model.sagas.status import SagaSummary
 lazy from quorate.transactions.model.sagas.values import send_signal, signal_command
 
@@ -87,11 +87,15 @@ def show(invocation: Invocation, run: RunArgument) -> None:
 
     - `quorate sagas show shop/checkout/order-7`
     """
-    found = _with_log(invocation, lambda log: log.get(run), run)
+
+    async def read(log: SagaLog) -> tuple[Run, list[Run]]:
+        return (found := await log.get(run)), await relatives(log, found)
+
+    found, related = _with_log(invocation, read, run)
     if invocation.json:
-        output.document(as_json(found, with_journal=True))
+        output.document(as_json(found, with_journal=True) | {"relatives": list(map(as_json, related))})
     else:
-        show_run(found, invocation.addressed)
+        show_run(found, related, invocation.addressed)
 
 
 @sagas_app.command("signal")

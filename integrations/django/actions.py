@@ -31,7 +31,6 @@ from quorate.transactions.application.actions.actions import TccAction
 from quorate.transactions.application.actions.functions import name_of
 from quorate.transactions.application.actions.writes import WritePermission
 from quorate.transactions.application.core.current import open_transaction
-from quorate.transactions.application.core.host import TransactionHost
 from quorate.transactions.application.core.participants import Participants
 from quorate.transactions.application.sql.database import ACTION_TIMEOUT_S, SqlDatabase, admit
 from quorate.transactions.application.sql.dialect import Failure
@@ -199,10 +198,9 @@ def _run_phase[T](function: Callable[..., T], phase: _Phase, /, *args: object, *
                 barrier.check_intact(own, name_of(function))
                 if is_admitted and phase.encode:
                     store_result(connection, phase.branch, stored := phase.encode(result))
-                if phase.operation is Operation.TRY and isinstance(owner := open_transaction(), TransactionHost):
+                if phase.operation is Operation.TRY and (owner := open_transaction()) is not None and owner.defers_effects:
                     for hook in take_commit_hooks(connection):
-                        listener: Callable[[], Awaitable[object]] = partial(call_in_thread, hook)
-                        owner.life.scopes.append(owner.life.commit_listeners, listener, "a commit hook")
+                        owner.add_commit_listener(partial(call_in_thread, hook), "a commit hook")
                 progress.append("committing")
         except Exception as error:
             if phase.encode and "committed" in progress and not isinstance(error.__cause__, Unacknowledged):

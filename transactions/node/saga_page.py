@@ -47,6 +47,6 @@ def route(node: HostingNode, log: Callable[[], CoordinatorLog]) -> web.RouteDef:
             run = await sagas.get(key)
         except UnknownRun as error:
             return layout.respond(render("layout.html", problem=error.message), status=404)
-        return layout.respond(page("saga_run.html", run=run, status=status_of(run)))
+        return layout.respond(page("saga_run.html", run=run, status=status_of(run), relatives=await report.relatives(sagas, run)))
 
     return layout.route(PAGE_PATH, serve, node=node.name)

@@ -26,8 +26,8 @@ from quorate.transactions.application.core import joining, transaction
 from quorate.transactions.application.core.context import TransactionContext
 from quorate.transactions.application.core.current import current, detached as hiding_transaction, open_transaction
 from quorate.transactions.application.core.fastapi_dependencies import refuse_threaded_dependency
-from quorate.transactions.application.core.host import TransactionHost
 from quorate.transactions.application.core.life_cycle import LifeCycle
+from quorate.transactions.application.sagas.execution import Execution
 from quorate.transactions.application.sagas.journal import Suspended
 from quorate.transactions.model.errors import Outcome, RolledBack
 
@@ -38,7 +38,7 @@ def interrupted() -> BaseException:
     """Returns the error that a thread gets where a coroutine would have been cancelled."""
     if (context := open_transaction()) is None:
         return Unavailable("the operation timed out, or it was cancelled because its Coordinator was closed")
-    if not isinstance(context, TransactionHost):
+    if isinstance(context, Execution):
         return Suspended()
     return RolledBack(f"transaction {context.life.gid} has timed out or was interrupted, and will be rolled back")
 

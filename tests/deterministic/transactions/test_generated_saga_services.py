@@ -6,7 +6,7 @@ import pytest
 
 from quorate.transactions.application.core.step_requests import StepRequests
 from quorate.transactions.application.sagas import joined
-from quorate.transactions.model.records import TransactionRecord
+from quorate.transactions.model.records import COMMITTED, TransactionRecord
 from quorate.transactions.model.sagas.records import Run, digest
 from quorate.transactions.node.coordinator.sagas.families import FamilyDecisions
 from tests.support.seeds import campaign_seeds, first_in_gate
@@ -38,7 +38,11 @@ def joined_actions_are_not_branches(patch):
 
 def children_are_independent(patch):
     start_all = FamilyDecisions._start_all
-    patch.setattr(FamilyDecisions, "_start_all", lambda self, now_ms, starts, family, _: start_all(self, now_ms, starts, family, False))
+    patch.setattr(
+        FamilyDecisions,
+        "_start_all",
+        lambda self, now_ms, starts, parent: start_all(self, now_ms, starts, parent._replace(decision=COMMITTED)),
+    )
 
 
 def all_branches_are_undone_at_once(patch):
@@ -48,7 +52,7 @@ def all_branches_are_undone_at_once(patch):
 ABLATIONS = {
     children_are_independent: "an action has the wrong effects",
     a_repeat_gets_a_new_branch: "an action has the wrong effects",
-    a_request_does_not_list_the_earlier_ones: "a run has the wrong result",
+    a_request_does_not_list_the_earlier_ones: "an action has the wrong effects",
     joined_actions_are_not_branches: "an action has the wrong effects",
     all_branches_are_undone_at_once: "an action was undone before a later one",
 }

@@ -9,10 +9,10 @@ import aiohttp
 import pytest
 from structlog.testing import capture_logs
 
-from quorate.transactions import Mixed, Outcome, RolledBack
+from quorate.transactions import Coordinator, Mixed, Outcome, RolledBack
 from tests.support.cluster.node.single_node import alone, running
 from tests.support.transactions.operated_shop import SECRET, Shop
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import PATIENCE_S, until
 
 
 @dataclass
@@ -87,6 +87,28 @@ async def test_stuck_and_failing_runs_come_first_and_raise_an_alarm_until_they_a
     assert {"runs": 1} == await desk.json("sagas retry --all --saga shop")
     await desk.shop.reaches("c/<1>")
     assert ("3 unfinished runs", False) == desk.status_line()
+
+
+async def test_a_parent_and_its_children_name_each_other(desk):
+    coordinator = Coordinator(desk.node.config.client_address, service="post")
+
+    @coordinator.saga("letter", version=1)
+    async def letter(saga, number):
+        return 1 / number
+
+    @coordinator.saga("mailing", version=1)
+    async def mailing(saga):
+        await saga.gather(map(letter.child, (1, 0)))
+
+    async with coordinator, coordinator.run_sagas():
+        gid = (await (await mailing.start("may")).status()).gid
+        await until(lambda: desk.ids("--state stuck"), "a child is stuck")
+        child = f"post/letter/{gid}.1.2"
+        assert child == (await desk.json("sagas show post/mailing/may"))["relatives"][0]["run"]
+        for text in await desk.run("sagas show post/mailing/may"), await desk.http(f"/dashboard/sagas?run={gid}"):
+            assert child in text and "ZeroDivisionError" in text
+        assert "parent: post/mailing/may" in await desk.run(f"sagas show {child}")
+        assert "post/mailing/may" in await desk.http(f"/dashboard/sagas?run={child}")
 
 
 async def test_an_operator_signals_cancels_and_resolves_runs(desk):

@@ -9,10 +9,10 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 from fastapi import FastAPI, HTTPException
-from sqlalchemy import text
+from sqlalchemy import event, text
 
 from quorate import BadRequest
-from quorate.transactions import Coordinator, Refused, RolledBack, TransactionMiddleware
+from quorate.transactions import Coordinator, Refused, RolledBack, TransactionMiddleware, allow_writes
 from quorate.transactions.model.administration import Administration
 from tests.support.transactions.services import cluster, new_stock, stock_of
 from tests.support.waiting import PATIENCE_S, until
@@ -48,10 +48,13 @@ async def shop(request, cluster, tmp_path):
     caller, service = Coordinator(cluster, service="shop"), Coordinator(cluster, service="warehouse")
     shop.database = service.database("warehouse", shop.url, mode="local")
 
+    shop.outbox, shop.with_session = shop.database.outbox(), lambda session: asyncio.sleep(0)
+
     @shop.database.action
     async def take(session, count):
         left = await session.scalar(text("UPDATE stock SET n = n - :count RETURNING n"), {"count": count})
         shop.in_action()
+        await shop.with_session(session)
         return left
 
     @take.cancel
@@ -61,6 +64,10 @@ async def shop(request, cluster, tmp_path):
 
     @caller.action(calls_services=True, **QUICK)
     async def order():
+        return await shop.step()
+
+    @caller.action
+    async def undeclared():
         return await shop.step()
 
     @caller.saga("checkout", version=1)
@@ -80,7 +87,7 @@ async def shop(request, cluster, tmp_path):
         run = await checkout.start("7")
         return await until(reason, "the run is stuck")
 
-    vars(shop).update(take=take, order=order, post=post, result=result, stuck_reason=stuck_reason)
+    vars(shop).update(take=take, undeclared=undeclared, order=order, post=post, result=result, stuck_reason=stuck_reason)
     vars(shop).update(step=post, function=lambda saga: order(), handle=lambda error: take(3))
     async with AsyncExitStack() as stack:
         for block in caller, service, caller.run_sagas():
@@ -185,17 +192,92 @@ async def test_an_operator_finds_the_runs_that_may_still_need_an_action_of_a_ser
     assert 1 == len(await Administration(cluster).with_action("warehouse.take", limit=9))
 
 
-async def test_work_that_a_repeat_could_not_skip_is_refused(shop):
+async def use_a_session(shop):
+    async with shop.database.session() as session:
+        await session.execute(text("UPDATE stock SET n = 0"))
+
+
+async def use_the_engine(shop):
+    async with shop.database.engine.begin() as connection:
+        await connection.execute(text("UPDATE stock SET n = 0"))
+
+
+async def send_a_message(shop):
+    shop.with_session = lambda session: shop.outbox.send(session, "taken", 1)
+    await shop.take(3)
+
+
+async def listen_for_the_commit(shop):
+    async def listen(session):
+        event.listen(session.sync_session, "after_commit", lambda _: shop.events.append("mail"))
+
+    shop.with_session = listen
+    await shop.take(3)
+
+
+MISUSES = {
+    use_a_session: "can contain only actions",
+    use_the_engine: "can contain only actions",
+    send_a_message: "the outbox cannot be used in the try phase",
+    listen_for_the_commit: "a commit listener cannot wait",
+}
+
+
+@pytest.mark.parametrize("misuse", MISUSES)
+async def test_work_that_a_rollback_could_not_undo_makes_the_run_stuck_with_its_cause(shop, misuse):
+    shop.handle = lambda error: misuse(shop)
+    assert MISUSES[misuse] in await shop.stuck_reason()
+    assert ([], 10) == (shop.events, await stock_of(shop.url))
+
+
+async def test_a_commit_listener_can_be_allowed_to_run_at_once(shop):
     async def handle(error):
-        try:
-            async with shop.database.session() as session:
-                await session.execute(text("UPDATE stock SET n = 0"))
-        except BadRequest:
-            raise error(500) from None
+        with allow_writes():
+            await listen_for_the_commit(shop)
 
     shop.handle = handle
-    assert "can contain only actions" in await shop.stuck_reason()
+    await shop.result()
+    assert ["mail"] == shop.events
+
+
+@pytest.mark.parametrize("later_counts", [[], [1]])
+@pytest.mark.parametrize("has_committed", [False, True])
+async def test_a_repeat_that_omits_an_earlier_action_does_not_commit_silently(shop, later_counts, has_committed):
+    counts = [[1, 2], later_counts]
+
+    async def handle(error):
+        for count in counts.pop(0):
+            await shop.take(count)
+        if counts:
+            raise error(503)
+
+    async def function(saga):
+        if has_committed:
+            await saga.commit()
+        await shop.order()
+        shop.events.append("continued")
+
+    shop.handle, shop.function = handle, function
+    if has_committed:
+        assert "have not called all the actions" in await shop.stuck_reason()
+    else:
+        with pytest.raises(RolledBack, match="have not called all the actions"):
+            await shop.result()
+        assert 10 == await stock_of(shop.url)
+    assert "continued" not in shop.events
+
+
+async def test_a_step_that_cannot_be_undone_lets_no_service_join(shop):
+    shop.function = lambda saga: shop.undeclared()
+    assert "must be declared with `calls_services=True`" in await shop.stuck_reason()
     assert 10 == await stock_of(shop.url)
+
+
+async def test_a_step_that_has_let_no_service_join_is_reported(shop, caplog, monkeypatch):
+    monkeypatch.setattr("quorate.logs._warned", set())
+    shop.step = lambda: asyncio.sleep(0)
+    await shop.result()
+    assert "has made no request that a service could join" in caplog.text
 
 
 async def test_a_step_whose_failure_the_function_handles_cannot_let_a_service_join(shop):
@@ -224,6 +306,8 @@ async def test_concurrent_requests_of_one_step_are_refused(shop):
     ("responses", "result", "ops"),
     [
         ([(425, ""), (500, ""), (302, ""), (200, "ONGOING"), (200, '{"id": 5}')], {"id": 5}, ["action"] * 5),
+        ([(200, '{"note": "FAILURE is no option"}')], {"note": "FAILURE is no option"}, ["action"]),
+        ([(200, "SUCCESS")], "SUCCESS", ["action"]),
         ([(409, "no seats"), (500, ""), (409, ""), (200, "")], "no seats", ["action", *["compensate"] * 3]),
         ([(200, '{"dtm_result": "FAILURE"}'), (200, "")], "FAILURE", ["action", "compensate"]),
     ],
@@ -234,7 +318,7 @@ async def test_an_http_action_is_called_as_dtm_calls_it(cluster, responses, resu
     async def on_request(request):
         requests.append((request.path, dict(request.query), await request.json(), request.headers["Authorization"]))
         status, body = left.pop(0)
-        return web.Response(status=status, text=body, content_type="application/json", headers={"Location": "/elsewhere"})
+        return web.Response(status=status, text=body, headers={"Location": "/elsewhere"})
 
     app = web.Application()
     app.router.add_post("/{path}", on_request)

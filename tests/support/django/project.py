@@ -56,7 +56,7 @@ class Project:
 
     def add_sagas(self) -> None:
         """Installs the app that declares durable sagas."""
-        self.settings["INSTALLED_APPS"] = ["shop", "orders", "quorate.django"]
+        self.settings["INSTALLED_APPS"] = ["django.contrib.sessions", "shop", "orders", "quorate.django"]
         self.quorate.update(OUTBOX={"PUBLISHER": "orders.actions.publish"})
 
     @property

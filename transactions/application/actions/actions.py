@@ -284,6 +284,8 @@ class SagaStep[**P, T](CompensableAction[P, T]):
     """A saga step: an action whose effect is outside any declared database."""
 
     _takes_session = False
+    calls_services = False
+    """:meta private:"""
 
     def __init__(
         self,

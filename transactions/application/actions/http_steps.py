@@ -16,7 +16,7 @@ from quorate.transactions.model.responses import ResponseKind, dtm_kind
 
 TIMEOUT_S = 30.0
 """The default time limit of an attempt, so that a service that hangs cannot occupy a worker."""
-EXCERPT_BYTES = 300
+EXCERPT_LENGTH = 300
 """How much of a response an error quotes."""
 
 
@@ -30,7 +30,7 @@ class HttpStep:
         self._headers = {"Content-Type": "application/json", **headers}
 
     async def call(self, payload: object) -> Any:
-        kind, body, description = await self._post(self._url, "action", payload)
+        kind, value, description = await self._post(self._url, "action", payload)
         if kind is ResponseKind.REFUSED:
             refusal = Refused(description)
             if self._cancel_url is not None:  # dtm also compensates the step that has failed, and services rely on that.
@@ -38,7 +38,7 @@ class HttpStep:
             raise refusal
         if kind is not ResponseKind.DONE:
             raise Unavailable(description)
-        return json.loads(body) if body else None
+        return value
 
     async def cancel(self, payload: object) -> None:
         assert self._cancel_url is not None
@@ -46,8 +46,8 @@ class HttpStep:
         if kind is not ResponseKind.DONE:
             raise Unavailable(description)
 
-    async def _post(self, url: str, op: str, payload: object) -> tuple[ResponseKind, bytes, str]:
-        """Returns the meaning of the response, its body if that is JSON, and its description for an error."""
+    async def _post(self, url: str, op: str, payload: object) -> tuple[ResponseKind, Any, str]:
+        """Returns the meaning of the response, its value, and its description for an error."""
         try:
             data = to_json(payload)
         except ValueError as error:
@@ -55,7 +55,14 @@ class HttpStep:
         branch = current_branch()
         query = {"gid": branch.gid, "trans_type": "saga", "branch_id": branch.branch, "op": op}
         async with aiohttp.request("POST", url, params=query, data=data, headers=self._headers, allow_redirects=False) as response:
-            body = await response.read()
-        excerpt = body[:EXCERPT_BYTES].decode(errors="replace").strip()
-        description = f"{response.url.origin()}{response.url.path} responded with {response.status}{excerpt and f': {excerpt}'}"
-        return dtm_kind(response.status, body), body if response.content_type == "application/json" else b"", description
+            text = await response.text(errors="replace")
+        try:
+            value = json.loads(text)
+        except ValueError:
+            value = text or None
+        # dtm looks for its words anywhere in the body, but then a customer's text could refuse the step.
+        word = value.get("dtm_result") if isinstance(value, dict) else value
+        kind = dtm_kind(response.status, frozenset([word.strip().encode(errors="replace")] if isinstance(word, str) else ()))
+        status = f"{response.status}{' instead of 200' * (response.status in range(201, 400))}"
+        excerpt = text[:EXCERPT_LENGTH].strip()
+        return kind, value, f"{response.url.origin()}{response.url.path} responded with {status}{excerpt and f': {excerpt}'}"

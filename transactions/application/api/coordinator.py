@@ -275,6 +275,7 @@ class Coordinator:
         self._check_declaring(f"action {name_of(function)!r}")
         step: SagaStep[..., object] = SagaStep(check_name(name_of(function), "action", 40), function, self._current, policy)
         if calls_services:
+            step.calls_services = True
             step.cancel(_leave_to_services)
         self._participants.add_action(step)
         return step
@@ -284,9 +285,9 @@ class Coordinator:
     ) -> SagaStep[[object], Any]:
         """Declares a saga step that calls a service in any language as dtm does, so that the barriers of dtm's SDKs work.
 
-        The step takes one argument, which is posted as JSON, and returns the JSON of the response. The URL gets the parameters `gid`,
-        `trans_type=saga`, `branch_id` and `op`. Status 200 is a success, and 409 or the word `FAILURE` is a refusal. Anything else is
-        retried.
+        The step takes one argument, which is posted as JSON, and returns the JSON of the response, or else its text. The URL gets
+        `gid`, `trans_type=saga`, `branch_id` and `op`. Status 200 is a success, 409 is a refusal, and anything else is retried. A body
+        with the `dtm_result` `FAILURE` or `ONGOING` overrides the status.
 
         Args:
             name: The name of the step.

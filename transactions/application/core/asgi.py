@@ -89,7 +89,13 @@ class TransactionMiddleware:
             return
         with tracing.request_baggage((key.decode("latin-1"), value.decode("latin-1")) for key, value in scope["headers"]):
             async with joined:
-                await self._serve(scope, receive, send, joined)
+                try:
+                    await self._serve(scope, receive, send, joined)
+                except Exception as error:
+                    if (vote := await joined.vote_for_error(error)) is not None:
+                        await send({"type": "http.response.start", "status": 500, "headers": [(ASGI_HEADER, vote.encode())]})
+                        await send({"type": "http.response.body"})
+                    raise
 
     async def _serve(self, scope: Message, receive: Receive, send: Send, joined: JoinedTransaction | None) -> None:
         failure: Exception | None = None

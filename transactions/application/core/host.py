@@ -47,6 +47,14 @@ class ActionHost(EnclosingTransaction):
         return False
 
     @property
+    def defers_effects(self) -> bool:
+        """True if the calling code expects a rollback to suppress the commit listeners and outbox messages of its actions."""
+        return False
+
+    def add_commit_listener(self, listener: Callable[[], Awaitable[object]], description: str) -> None:
+        self.life.scopes.append(self.life.commit_listeners, listener, description)
+
+    @property
     def lock_keeper(self) -> RunLocks | TransactionLocks | None:
         return RunLocks(self.life)
 
@@ -102,6 +110,10 @@ class TransactionHost(ActionHost):
     @property
     def has_written(self) -> bool:
         return self._branches.has_written
+
+    @property
+    def defers_effects(self) -> bool:
+        return True
 
     @property
     def lock_keeper(self) -> TransactionLocks | None:

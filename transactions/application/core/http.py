@@ -68,6 +68,11 @@ def aiohttp_server(coordinator: CanJoin) -> Middleware:
                 except web.HTTPException as vote:
                     vote.headers[HEADER] = await vote_for(joined, vote.status, has_failed=vote.status >= HTTPStatus.BAD_REQUEST)
                     raise
+                except Exception as error:
+                    if request.writer.output_size or (no_vote := await joined.vote_for_error(error)) is None:
+                        raise
+                    request.app.logger.exception("Error handling request")
+                    raise web.HTTPInternalServerError(headers={HEADER: no_vote}) from error
                 if response.prepared:
                     raise BadRequest(
                         f"the handler for {request.path} sent its response headers before the service could vote, so transaction "

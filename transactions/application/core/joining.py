@@ -150,6 +150,13 @@ class JoinedTransaction(TransactionContext):
         """
         self._life.fail(error)
 
+    async def vote_for_error(self, error: Exception) -> str | None:
+        """Returns the vote for an exception that has left the application, if the caller needs more than the framework's error page.
+
+        :meta private:
+        """
+        return None
+
     def on_responded(self) -> None:
         """Notes that the caller has the whole response, so that the remaining work of the request can wait for the decision.
 

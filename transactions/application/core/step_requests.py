@@ -28,6 +28,7 @@ class StepRequests:
         self.voted = list(invitation.voted)
         self.failure: tuple[NoVote, str] | None = None
         """The first reason why the attempt cannot succeed."""
+        self.has_invited = False
         self._is_waiting = False
         self._sender: asyncio.Task[object] | None = None
 
@@ -55,7 +56,8 @@ class StepRequests:
             self.fail(NoVote.MISUSE, CONCURRENT)
         if (error := self.error()) is not None:
             raise error
-        self._is_waiting, self._sender = True, sender
+        self.has_invited = self._is_waiting = True
+        self._sender = sender
         return str(self._invitation._replace(trace=tracing.carried(), voted=tuple(self.voted)))
 
     def record_vote(self, header: str | None, service: str, status: int | None) -> None:

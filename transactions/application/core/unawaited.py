@@ -29,6 +29,8 @@ class UnawaitedCalls:
         """The coroutines that nothing refers to any more, so that they can never start."""
         self._overtaken: list[_Key] = []
         """The calls that were made before the one that has started last, and had not started then."""
+        self.unused_children: set[object] = set()
+        """The `SagaCall`s that have not been passed to `saga.call` or `saga.gather`."""
 
     def expect[T](self, operation: str, call: Callable[[], Awaitable[T]]) -> Coroutine[Any, Any, T]:
         async def start() -> T:
@@ -58,6 +60,8 @@ class UnawaitedCalls:
             earlier = list(self._unstarted)
             await asyncio.sleep(0)  # A task that has just been created for a call starts now.
             self._check(earlier)
+        if self.unused_children:
+            raise BadRequest(f"{min(map(repr, self.unused_children))} was made but never ran; pass it to `saga.call` or `saga.gather`")
 
     def _check(self, keys: Iterable[_Key]) -> None:
         for call in map(self._unstarted.get, keys):

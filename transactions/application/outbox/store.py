@@ -30,7 +30,6 @@ from sqlalchemy.ext.asyncio import AsyncConnection
 from quorate.errors import BadRequest, QuorateError
 from quorate.text import storable
 from quorate.transactions.application.core.current import owning_transaction
-from quorate.transactions.application.core.host import TransactionHost
 from quorate.transactions.application.core.write_rights import WriteOutsideAction, current_rights
 from quorate.transactions.application.outbox.message import (
     SAGA_TOPICS,
@@ -381,7 +380,7 @@ def _returned_row(returned: ReturnedMessage, encoding: str) -> dict[str, object]
 def _check_not_in_try_phase(database: str) -> None:
     """Refuses a message that would commit before its transaction does. A durable saga may need to send one in order to continue."""
     transaction = owning_transaction()
-    if not isinstance(transaction, TransactionHost) or any(each in current_rights().allowed for each in (None, database)):
+    if transaction is None or not transaction.defers_effects or any(each in current_rights().allowed for each in (None, database)):
         return
     participants = transaction.participants
     for action in filter(None, (scope.compensated_action for scope in transaction.life.scopes.enclosing())):

@@ -3,13 +3,14 @@
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from functools import cache, cached_property, partial
+from functools import cached_property, partial
 from inspect import Parameter, Signature
 from itertools import islice
 from typing import Any, Concatenate, Literal, NoReturn, cast, overload
 
 from quorate import tracing
 from quorate.enclosing import must_be_awaited
+from quorate.errors import BadRequest
 from quorate.inputs.arguments import check_number, require
 from quorate.inputs.signatures import signature_of
 from quorate.transactions.application.actions.actions import CompensableAction
@@ -66,8 +67,14 @@ def _describe_parameter(parameter: Parameter) -> str:
 
 
 async def _gather(execution: Execution, calls: Iterable[object], *, is_atomic: bool) -> list[Any]:
-    children = cache(lambda: Children(list(islice(calls, CHILDREN_MAX + 1)), is_atomic=is_atomic))  # Its errors belong to the operation.
-    results: list[Any] = await execution.operate(lambda: execution.call_children(children()), lambda step: children().results(step))
+    listed = list(islice(calls, CHILDREN_MAX + 1))
+    try:
+        children = Children(listed, is_atomic=is_atomic)
+    except BadRequest as error:
+        execution.life.fail(error)
+        raise
+    execution.life.calls.unused_children.difference_update(listed)
+    results: list[Any] = await execution.operate(lambda: execution.call_children(children), children.results)
     return results
 
 

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from quorate.backoff import Backoff
 from quorate.errors import is_application_refusal
-from quorate.logs import application_logger
+from quorate.logs import application_logger, warn_once
 from quorate.tasks import cancel_all, cancellation_count
 from quorate.transactions.application.actions.actions import CompensableAction, SagaStep, TccAction, with_branch_key
 from quorate.transactions.application.actions.failures import Failure, failure_of
@@ -35,12 +35,17 @@ from quorate.transactions.model.sagas.values import decode, encode
 
 DATABASE_BACKOFF_S = Backoff(0.2, DURABLE_BACKOFF_S_MAX, jitter=0.9)
 """The backoff of a database action. Without jitter, transactions that have conflicted would meet again."""
+NOBODY_INVITED = (
+    "has calls_services=True, but has made no request that a service could join, so a rollback undoes nothing; use a client with "
+    "Quorate's middleware, in the step's own task or thread"
+)
 REQUEST_TIMEOUT_S = 300.0
 """The time that a service is given for a request of a step that has no timeout."""
 NOT_HANDLED = (
     "a service cannot join a step that is called through `saga.attempt`, because only a rollback undoes its work; call the step in a "
     "child saga, and handle the child's refusal"
 )
+NOT_DECLARED = "a step that lets services join must be declared with `calls_services=True`, or with a cancel handler for its own effects"
 Abandon = Callable[[Callable[[], Awaitable[None]]], Coroutine[object, object, None]]
 """Frees the slot of a step that is overdue in a thread, after its argument has released the run, unless too many threads hang."""
 
@@ -59,6 +64,7 @@ class Attempt(ABC):
     _retries = durable_policy({})
     _is_result_stored = False
     """True if a crash cannot lose the result, which can then share the log entry of the next step."""
+    _joined_count = 0
 
     def __init__(self, host: ActionHost, journal: Journal, step: Step) -> None:
         self._life = host.life
@@ -96,7 +102,7 @@ class Attempt(ABC):
                     raise
                 step = self._on_failed(error, failure)
             else:
-                journal.queue(journal.event(EventKind.RETURNED, data=step.value))
+                journal.queue(journal.event(EventKind.RETURNED, str(self._joined_count or ""), step.value))
         if not self._is_result_stored or step.state != StepState.DONE:
             await journal.write()
         return step
@@ -190,8 +196,9 @@ class ExternalAttempt(ActionAttempt):
     async def run(self) -> Step:
         self._retries, self._writes = self._action.durable_retries, StepWrites(self._action.name)
         circumstances, left_s = self._circumstances, self._retries.timeout_s or REQUEST_TIMEOUT_S
+        is_irreversible = circumstances.is_undecided and not self._is_compensable
         invitation = TransactionHeader(self._life.gid, left_s, step_index=self._journal.index, is_committed=not circumstances.is_undecided)
-        self._requests = StepRequests(invitation, NOT_HANDLED * circumstances.is_handled)
+        self._requests = StepRequests(invitation, NOT_HANDLED if circumstances.is_handled else NOT_DECLARED * is_irreversible)
         return await super().run()
 
     async def _call(self) -> bytes:
@@ -213,6 +220,9 @@ class ExternalAttempt(ActionAttempt):
                 await cancel_all(self._abandoning)
         if (failure := self._requests.error()) is not None:
             raise failure
+        self._joined_count = len(self._requests.voted)
+        if self._action.calls_services and self._is_compensable and not self._requests.has_invited:
+            warn_once(f"the step {self._action.name} {NOBODY_INVITED}")
         if self._is_compensable:
             self._journal.unreported = self._branch._replace(details=value)
         return value

@@ -7,6 +7,7 @@ from typing import Any
 from msgpack import unpackb
 
 from quorate.errors import BadRequest, QuorateError, Refused
+from quorate.transactions.application.core.current import open_transaction
 from quorate.transactions.application.sagas.failures import exception_of
 from quorate.transactions.application.sagas.journal import Journal
 from quorate.transactions.model.errors import Mixed
@@ -31,11 +32,13 @@ from quorate.transactions.model.values import unpack_without_classes
 
 NAME_LENGTH_MAX = 200
 """The length to which the list of a step's sagas is cut."""
+FROM_CHILD = "the child "
+"""The beginning of a refusal's message, which names the innermost child."""
 UNDECLARED_DELAY_S = 5.0
 """How long a run waits before it looks again for a saga that no worker has declared."""
 
 
-@dataclass(frozen=True, slots=True, repr=False)
+@dataclass(frozen=True, slots=True, repr=False, eq=False)
 class SagaCall[T]:
     """A call of a saga, from `Saga.child` or `RemoteSaga.child`. Nothing runs until it is passed to `saga.call` or `saga.gather`."""
 
@@ -47,6 +50,10 @@ class SagaCall[T]:
     """:meta private:"""
     keywords: Collection[str] = ()
     """:meta private:"""
+
+    def __post_init__(self) -> None:
+        if (host := open_transaction()) is not None:
+            host.life.calls.unused_children.add(self)
 
     def __repr__(self) -> str:
         return f"<SagaCall {self.name}>"
@@ -87,7 +94,7 @@ class Children:
         self._calls: list[SagaCall[Any]] = []
         for each in calls:
             if not isinstance(each, SagaCall):
-                raise BadRequest(f"a saga is called as in `saga.call(pack_item.child(item))`, got {each!r:.80}")
+                raise BadRequest(f"only sagas can be children, as in `saga.call(pack_item.child(item))`, got {each!r:.80}")
             self._calls.append(each)
         self._is_atomic = is_atomic
 
@@ -127,13 +134,12 @@ class Children:
         return [self._value(each) for each in sorted(reported)], None
 
     def _value(self, result: ChildResult) -> Any:
-        is_remote = self._calls[result.position].declared is None
+        is_remote = (call := self._calls[result.position]).declared is None
         if result.state == StepState.FAILED:
             return Mixed(result.error)
         if result.state == StepState.REFUSED:
-            return exception_of(
-                Step(StepKind.CHILDREN, "", 0, state=result.state, value=b"" if is_remote else result.value, error=result.error)
-            )
+            error = result.error if result.error.startswith(FROM_CHILD) else f"{FROM_CHILD}{call.name} was rolled back: {result.error}"
+            return exception_of(Step(StepKind.CHILDREN, "", 0, state=result.state, value=b"" if is_remote else result.value, error=error))
         if result.error:  # The result did not fit into the journal.
             raise BadRequest(result.error)
         return unpack_without_classes(result.value) if is_remote and result.value else decode(result.value)

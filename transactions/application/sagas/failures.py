@@ -35,7 +35,7 @@ def pack_refusal(refusal: BaseException) -> bytes:
 
 def for_parent(run: Run, refusal: BaseException | None) -> bytes:
     """Returns the data of a rollback, from which the parent of a child recreates the refusal."""
-    return pack_refusal(refusal) if isinstance(refusal, Refused) and run.is_child else b""
+    return pack_refusal(refusal) if isinstance(refusal, Refused) and run.parent_gid else b""
 
 
 def _encode(refusal: BaseException, needs_compensation: bool) -> bytes:

@@ -5,14 +5,13 @@ action and the number of its earlier calls in the attempt, and the action's resu
 record before its work begins, so a rollback compensates it.
 """
 
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from itertools import count
 from typing import Any, NoReturn
 from urllib.parse import quote
 
-from quorate.errors import BadRequest, QuorateError, Refused
+from quorate.errors import BadRequest, Refused, is_application_refusal
 from quorate.tasks import cancellation_count
 from quorate.transactions.application.actions.actions import TccAction
 from quorate.transactions.application.actions.failures import Failure, failure_of
@@ -22,10 +21,11 @@ from quorate.transactions.application.core.life_cycle import LifeCycle
 from quorate.transactions.application.core.participants import Participants
 from quorate.transactions.application.core.scopes import Child, Scope
 from quorate.transactions.application.core.step_requests import StepRequests
+from quorate.transactions.application.core.write_rights import current_rights
 from quorate.transactions.application.sagas.attempts import summary
 from quorate.transactions.model.errors import Closed
 from quorate.transactions.model.header import NoVote, TransactionHeader
-from quorate.transactions.model.log import CALL_TIMEOUT_S, CoordinatorLog
+from quorate.transactions.model.log import CoordinatorLog
 from quorate.transactions.model.owners import owner_of
 from quorate.transactions.model.resources import BranchId
 from quorate.transactions.model.sagas.commands import Denied, JoinRun, OtherValue
@@ -36,6 +36,10 @@ from quorate.transactions.model.sagas.values import decode, encode, is_equal
 CANNOT_JOIN = (
     'a request of a durable saga can contain only actions of a database with mode="local", because the run may last for days; move its '
     "sessions, keys, messages and other steps into such an action, into a child saga, or inside `with detached():`"
+)
+CANNOT_WAIT = (
+    "cannot wait for the outcome of a durable saga, which may outlive this process; do its work in the action's confirm handler, or call "
+    "the action inside `with allow_writes():` if it may run at once, even if the saga then rolls back"
 )
 STEM_LENGTH_MAX, ID_DIGEST_BYTES = 40, 8
 REASON_LENGTH_MAX = 400
@@ -62,6 +66,14 @@ class StepHost(ActionHost):
     def has_written(self) -> bool:
         return bool(self.branch_ids)
 
+    @property
+    def defers_effects(self) -> bool:
+        return not self._invitation.is_committed and None not in current_rights().allowed
+
+    def add_commit_listener(self, listener: Callable[[], Awaitable[object]], description: str) -> None:
+        self.life.fail(refusal := BadRequest(f"{description} {CANNOT_WAIT}"))
+        raise refusal
+
     def join(self) -> NoReturn:
         self.life.fail(refusal := BadRequest(CANNOT_JOIN))
         raise refusal
@@ -76,11 +88,8 @@ class StepHost(ActionHost):
                 return decode(await self._try(action, args, kwargs), is_exact=False)
             except BaseException as error:
                 kind = VOTES.get(failure_of(error, earlier_count, is_clean=False, is_in_database=True), NoVote.RETRY)
-                self.requests.fail(kind, reason := f"the action {action.name} failed: {summary(error)}")
+                self.requests.fail(kind, f"the action {action.name} failed: {summary(error)}")
                 life.fail(error)
-                if kind is NoVote.DECLINED:  # The vote would be lost if the framework made its own response from the exception.
-                    with suppress(QuorateError):
-                        await life.log.decide(life.gid, commit=False, reason=reason, timeout=CALL_TIMEOUT_S)
                 raise
 
     async def _try(self, action: TccAction[..., Any], args: tuple[object, ...], kwargs: Mapping[str, object]) -> bytes:
@@ -94,7 +103,7 @@ class StepHost(ActionHost):
         self.requests.voted.append(id := next(each for each in ids if each not in self.requests.voted))
         joined = await self._register(JoinedAction(step_index, id, name, arguments, life.log.worker))
         scope = Scope(life.scopes, f"the try phase of {action.name}")
-        scope.compensated_action = action.name
+        scope.compensated_action = "" if self._invitation.is_committed else action.name
         try:
             with life.work_span("action", action.name, "tcc"):
                 result = await action.try_once(
@@ -114,8 +123,8 @@ class StepHost(ActionHost):
             return action
         if not is_equal(result.value, action.arguments):
             raise Refused(
-                "its arguments differ from those in an earlier attempt of the step; create IDs and timestamps inside the action, or let "
-                "the saga pass them"
+                "its arguments differ from those in an earlier attempt of the step; read data and create IDs inside the action, or let the "
+                "saga pass them"
             )
         return await self._register(action._replace(arguments=result.value))
 
@@ -136,13 +145,21 @@ class JoinedStep(JoinedTransaction):
     async def send(self, topic: str, body: object, *, key: str = "", id: str = "") -> None:
         self._host.join()
 
+    async def vote_for_error(self, error: Exception) -> str | None:
+        if self._vote:
+            return None
+        self.fail(error)
+        return await self.vote()
+
     async def vote(self) -> str:
         if not self._vote:
             requests = self._host.requests
             await super().vote()
             if (error := self._life.scopes.failure) is not None:
-                requests.fail(NoVote.MISUSE if isinstance(error, BadRequest) else NoVote.RETRY, summary(error))
+                kind = NoVote.DECLINED if is_application_refusal(error) else NoVote.RETRY
+                requests.fail(NoVote.MISUSE if isinstance(error, BadRequest) else kind, summary(error))
             if requests.error() is None or requests.failure is None:
+                self._life.rollback_listeners.clear()  # They would have to wait for the run.
                 self._vote = f"{self.gid}; branches={len(self._host.branch_ids)}; voted={','.join(self._host.branch_ids)}"
             else:
                 kind, reason = requests.failure

@@ -13,7 +13,6 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
 from quorate.transactions.application.core.current import open_transaction
-from quorate.transactions.application.core.host import TransactionHost
 from quorate.transactions.application.core.listeners import call_listener
 from quorate.transactions.application.sql.session_writes import writes_of
 from quorate.transactions.application.sql.sqlalchemy_internals import session_listeners, wrap_session_listeners
@@ -40,23 +39,23 @@ class SessionEvents:
     def __init__(self, session: AsyncSession) -> None:
         self._session = session
         owner = open_transaction()
-        self._life = owner.life if isinstance(owner, TransactionHost) else None
+        self._host = owner if owner is not None and owner.defers_effects else None
         self._is_flushed = False
 
     def on_flushed(self) -> None:
         """Hands the listeners to the global transaction, once the application has finished with the session."""
         self._is_flushed = True
-        if self._life is not None:
+        if self._host is not None:
             for call in self._calls("after_commit"):
-                self._life.scopes.append(self._life.commit_listeners, call, "a commit listener")
-            self._life.rollback_listeners.extend(self._calls("after_rollback"))
+                self._host.add_commit_listener(call, "a commit listener")
+            self._host.life.rollback_listeners.extend(self._calls("after_rollback"))
 
     async def on_ended(self, *, has_committed: bool) -> None:
-        if self._life is None:
+        if self._host is None:
             for call in self._calls("after_commit" if has_committed else "after_rollback"):
                 await call_listener(call)
         elif not self._is_flushed:
-            self._life.rollback_listeners.extend(self._calls("after_rollback"))
+            self._host.life.rollback_listeners.extend(self._calls("after_rollback"))
 
     def _calls(self, name: str) -> list[Callable[[], Any]]:
         return [partial(self._session.run_sync, listener) for listener in listeners_of(self._session.sync_session, name)]

@@ -24,6 +24,7 @@ class EventKind(IntEnum):
     WAIT = 3
     COMMIT = 4
     RETURNED = 5
+    """The text is the number of actions that services have run for this attempt, unless there are none."""
     REFUSED = 6
     FAILED = 7
     RELEASE = 8
@@ -119,8 +120,8 @@ class DeclaredSaga(NamedTuple):
         missing = [each for each in parameters if each in names and each not in arguments]
         unknown = [] if "**" in parameters else [name for name in arguments if name not in names]
         if missing or unknown:
-            problem = f"lacks {', '.join(missing)}" if missing else f"has the unknown name {unknown[0]!r:.80}"
-            raise BadRequest(f"arguments {problem}; the parameters of {self.saga} are: {', '.join(names) or 'none'}")
+            problem = f"have the unknown name {unknown[0]!r:.80}" if unknown else f"lack {', '.join(missing)}"
+            raise BadRequest(f"the arguments {problem}; the parameters of {self.saga} are: {', '.join(names) or 'none'}")
 
 
 class Intervention(IntEnum):

@@ -4,6 +4,7 @@ A *run* is one start of a saga. Its *journal* has a step for each operation of t
 such functions, and each time that it claims a run, the run gets a new *epoch*.
 """
 
+import re
 from collections.abc import Iterator, Sequence
 from enum import IntEnum
 from hashlib import blake2b
@@ -59,6 +60,8 @@ CHILDREN_MAX, CHILDREN_BYTES_MAX = 1_000, JOURNAL_BYTES_MAX // 2
 """The maximum number of runs that one step calls, and the maximum size of their arguments, and of their results."""
 GID_PERIOD_MS = 30 * 24 * 3_600_000
 """How much older than its run the time in a child's gid can be. It is well below the age at which databases delete rows."""
+CHILD_KEY = re.compile(r"[^/]*/[^/]*/([0-9a-f]{32})\.\d+\.\d+")
+"""A child's ID is its parent's gid, the number of the step, and its own number."""
 STEM_LENGTH_MAX = BRANCH_LENGTH_MAX - len(f".{STEPS_MAX}")
 
 
@@ -250,13 +253,19 @@ class Run(NamedTuple):
     """The index of a child in its family."""
     is_dependent: bool = False
     """True if the parent was undecided when it called this child, whose actions then belong to the parent's outcome."""
-    has_mixed_child: bool = False
+    depth: int = 0
+    """The number of a child's ancestors."""
+    mixed_child: str = ""
+    """The key of a dependent child whose outcome is mixed."""
     joined: tuple[JoinedAction, ...] = ()
 
     @property
-    def is_child(self) -> bool:
-        """Unlike `parent`, this is known to clients. A child's id is its gid."""
-        return self.key.endswith(self.gid)
+    def parent_gid(self) -> str:
+        """Unlike `parent`, this is known to clients, because it begins the ID of a child."""
+        return match[1] if (match := CHILD_KEY.fullmatch(self.key)) else ""
+
+    def joined_count(self, step_index: int) -> int:
+        return sum(each.step_index == step_index for each in self.joined)
 
     @property
     def is_prepared(self) -> bool:

@@ -1,8 +1,10 @@
 """Selects and describes runs for the command line and the dashboard. Nothing here contains a run's values."""
 
+from contextlib import suppress
 from dataclasses import asdict
 from typing import Any
 
+from quorate.transactions.model.errors import UnknownRun
 from quorate.transactions.model.sagas.log import SagaLog
 from quorate.transactions.model.sagas.records import RELATED, TIMED, Run, RunState, StepKind
 from quorate.transactions.model.sagas.status import STATE_NAMES, status_of
@@ -10,6 +12,8 @@ from quorate.transactions.model.sagas.status import STATE_NAMES, status_of
 UNFINISHED, FAILING = "unfinished", "failing"
 """Two selections besides the names of the states. Both span several states."""
 URGENT = ("stuck", FAILING)
+CHILDREN_SHOWN_MAX = 10
+"""The number of children of each saga that the description of their parent includes."""
 
 
 async def select_runs(log: SagaLog, *selections: str, key_prefix: str = "", version: int = 0, limit: int) -> list[Run]:
@@ -22,6 +26,16 @@ async def select_runs(log: SagaLog, *selections: str, key_prefix: str = "", vers
             runs = await log.select(states, key_prefix=key_prefix, version=version, only_failing=selection == FAILING, limit=limit)
             found |= {run.gid: run for run in runs}
     return list(found.values())[:limit]
+
+
+async def relatives(log: SagaLog, run: Run) -> list[Run]:
+    """Returns the run's parent, and then its unfinished children, beginning with those that need an operator."""
+    found = []
+    with suppress(UnknownRun):
+        found += [await log.get(run.parent_gid)] if run.parent_gid else []
+    for saga in dict.fromkeys(name for step in run.steps if step.kind == StepKind.CHILDREN for name in step.name.split(", ")):
+        found += await select_runs(log, *URGENT, UNFINISHED, key_prefix=f"{saga}/{run.gid}.", limit=CHILDREN_SHOWN_MAX)
+    return found
 
 
 def condition(run: Run) -> str:

@@ -31,7 +31,7 @@ class SagaStepStatus:
     `"children"` for the sagas that the run has called, or `"parent"` while a child waits for its parent's decision.
     """
     name: str
-    """The name of the action, the recorded value, the signals or the called sagas, or the key of the parent."""
+    """The name of the action, the recorded value, the signals or the called sagas, or the gid of the parent."""
     state: str
     """`"pending"`, `"done"`, `"refused"`, `"timed out"`, `"failed"` or `"compensated"`."""
     began_ms: int
@@ -74,6 +74,8 @@ class SagaStatus:
     """The steps of the journal. A restart begins a new one."""
     unread_signals: tuple[str, ...]
     """The names of the signals that were accepted, but that the run has not waited for."""
+    parent: str = ""
+    """For a child, the gid of the run that has called it."""
 
 
 class SagaSummary(NamedTuple):
@@ -132,6 +134,7 @@ def status_of(run: Run) -> SagaStatus:
         deadline_ms=run.deadline_ms if run.decision == ACTIVE and run.deadline_ms else None,
         steps=tuple(map(_step_status, run.steps)),
         unread_signals=tuple(each.name for each in run.signals if not each.is_read),
+        parent=run.parent_gid,
     )
 
 

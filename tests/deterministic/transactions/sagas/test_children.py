@@ -8,7 +8,7 @@ from quorate.transactions import Closed, Coordinator, Mixed, Refused, RemoteSaga
 from quorate.transactions.model.records import GROUP
 from quorate.transactions.model.sagas.commands import Intervention
 from quorate.transactions.model.sagas.records import CHILDREN_MAX, RunState
-from quorate.transactions.node.coordinator.sagas import decisions
+from quorate.transactions.node.coordinator.sagas import decisions, transitions
 from tests.deterministic.transactions.sagas.service import fail, in_turn, reached, shop
 from tests.support.waiting import until
 
@@ -117,7 +117,7 @@ def test_the_deadline_of_a_child_applies_only_until_it_returns(shop, family):
     async def _():
         assert None is await (await shop.start(in_turn(shop.parts(1), lambda saga: saga.sleep(70)))).result(timeout=90)
         shop.child = lambda saga, item: saga.wait("never")
-        with pytest.raises(RolledBack, match="its deadline has passed"):
+        with pytest.raises(RolledBack, match="the child shop/part was rolled back: its deadline has passed"):
             await (await shop.start(shop.parts(2), "8")).result(timeout=60)
         assert ["book"] == shop.calls
 
@@ -128,10 +128,11 @@ def test_a_child_that_has_returned_cannot_be_cancelled_alone(shop, family):
         run = await shop.start(in_turn(shop.parts(1), lambda saga: saga.wait("paid")))
         child = await until(lambda: next((each for each in unfinished(shop) if each.is_prepared), None), "the child has returned")
         gid = (await run.status()).gid
-        with pytest.raises(Closed, match=f"cancel run {gid} instead"):
-            await shop.part.get(child.gid).cancel()
+        for intervention in Intervention.CANCEL, Intervention.RESOLVE, Intervention.FORCE:
+            with pytest.raises(Closed, match=f"cancel run {gid} instead"):
+                await shop.log.intervene(child.gid, intervention, "by hand")
         await shop.log.intervene(gid, Intervention.CANCEL)
-        await reached(shop.part.get(child.gid), "ended")
+        await reached(shop.part.get(f"{gid}.1.1"), "ended")
 
 
 MISTAKES = {
@@ -167,7 +168,8 @@ def test_a_replay_with_other_children_is_stuck(shop, family):
     [
         (lambda shop: map(shop.part.child, range(10**9)), "at most 1000 children"),
         (lambda shop: [shop.part.child("x" * 60_000)] * 9, "arguments of the children must be at most"),
-        (lambda shop: [shop.part], r"saga.call(pack_item.child(item))"),
+        (lambda shop: [(call := shop.book(), call.close())[0]], "only sagas can be children"),
+        (lambda shop: [shop.part.child(1)][:0], "<SagaCall shop/part> was made but never ran"),
     ],
 )
 def test_children_beyond_a_limit_are_refused_before_any_starts(shop, family, children, reason):
@@ -175,6 +177,28 @@ def test_children_beyond_a_limit_are_refused_before_any_starts(shop, family, chi
     async def _():
         assert reason in (await reached(await shop.start(lambda saga: saga.gather(children(shop))), "stuck")).reason
         assert 1 == len(unfinished(shop))
+
+
+def test_an_endless_recursion_is_stuck(shop, family, monkeypatch):
+    monkeypatch.setattr(transitions, "DEPTH_MAX", 3)
+
+    @family
+    async def _():
+        shop.child = lambda saga, item: saga.call(shop.part.child(item))
+        await shop.start(shop.parts(1))
+        await until(lambda: any("nested at most 3 deep" in each.reason for each in unfinished(shop)), "a child is stuck")
+        assert 4 == len(unfinished(shop))
+
+
+def test_a_child_is_signalled_by_the_id_that_it_has_passed_on(shop, family):
+    @family
+    async def _():
+        ids = asyncio.Queue()
+        shop.step, shop.child = ids.put, lambda saga, item: in_turn(lambda _: shop.book(saga.id), lambda _: saga.wait("paid"))(saga)
+        run = await shop.start(shop.parts(1))
+        child = shop.part.get(await ids.get())
+        await child.signal("paid", 5)
+        assert ([5], (await run.status()).gid) == (await run.result(timeout=10), (await child.status()).parent)
 
 
 def test_results_that_do_not_fit_roll_the_children_back(shop, family):
@@ -205,7 +229,7 @@ def test_a_child_that_an_operator_has_ended_makes_its_parent_mixed(shop, family)
         run = await shop.start(lambda saga: caught(shop.parts(1)(saga)))
         await until(lambda: "cancel 1" in shop.calls, "the compensation fails")
         await shop.log.intervene(next(each.gid for each in unfinished(shop) if each.parent), Intervention.FORCE, "by hand")
-        with pytest.raises(Mixed):
+        with pytest.raises(Mixed, match="its child shop/part/"):
             await run.result(timeout=10)
 
 

@@ -204,7 +204,7 @@ async def test_a_request_that_could_only_make_a_run_stuck_is_refused(site: Site,
     async with coordinator, coordinator.run_sagas():
         await declared(site, "shop/order/1")
     refused = [
-        ("POST", RUNS, {"id": "7"}, 400, "arguments lacks item; the parameters of shop/order/1 are: item, count"),
+        ("POST", RUNS, {"id": "7"}, 400, "arguments lack item; the parameters of shop/order/1 are: item, count"),
         ("POST", RUNS, {"id": "7", "arguments": {"item": "", "cuont": 2}}, 400, "unknown name 'cuont'"),
         ("POST", RUNS, {"id": "7", "arguments": {"item": "x" * 70_000}}, 400, "at most 65536 bytes"),
         ("POST", RUNS, {"id": "", "arguments": {"item": ""}}, 400, "id must be"),

@@ -236,6 +236,8 @@ class SagaDecisions(Decisions):
             return FENCED
         if step.kind > StepKind.RECORD or (command.step_index, command.checksum) != (len(run.steps) - 1, step.checksum):
             return FENCED
+        if run.joined_count(command.step_index):  # The services may have done other work for this attempt than for another.
+            return FENCED
         self._update(now_ms, transitions.with_late_result(run, command.value, now_ms))
         return Done()
 
@@ -300,7 +302,7 @@ class SagaDecisions(Decisions):
                 raise Refusal("--force cannot be used until `quorate upgrade finish` has been run")
             case Intervention.CANCEL if run.is_restarting:
                 self._update(now_ms, run._replace(successor_cancellation=reason or "it was cancelled"))
-            case Intervention.CANCEL if run.is_prepared:
+            case Intervention.CANCEL | Intervention.RESOLVE | Intervention.FORCE if run.is_prepared:
                 return Denied(f"it has returned, and only its parent can decide it; cancel run {run.steps[-1].name} instead")
             case Intervention.CANCEL if run.decision == COMMITTED:
                 return Denied("it has committed")

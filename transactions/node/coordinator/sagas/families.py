@@ -12,6 +12,7 @@ Invariants:
 from msgpack import unpackb
 
 from quorate.steps import Steps
+from quorate.transactions.model.encoding import Refusal
 from quorate.transactions.model.records import ACTIVE, AS_DECIDED, COMMITTED, BranchState, Mode, TransactionRecord
 from quorate.transactions.model.sagas.commands import Event, StartRun
 from quorate.transactions.model.sagas.records import CHILDREN_BYTES_MAX, ChildResult, Family, Run, RunState, StepState, family_name
@@ -33,14 +34,19 @@ class FamilyDecisions(decisions.SagaDecisions):
         starts = []
         for position, (saga, timeout_ms, retention_ms, arguments) in enumerate(children):
             gid, (name, _, version) = parent.child_gid(step_index, position), saga.rpartition("/")
-            starts.append(StartRun(gid, f"{name}/{gid}", int(version), arguments, timeout_ms, retention_ms, parent.trace, ""))
+            if self.runs.find(key := f"{name}/{parent.gid}.{step_index + 1}.{position + 1}") is not None:
+                raise Refusal(f"the ID of the child {key} is taken")
+            starts.append(StartRun(gid, key, int(version), arguments, timeout_ms, retention_ms, parent.trace, ""))
             self._check_start(starts[-1])
-        self._last_steps.append(self._start_all(now_ms, starts, family_name(parent.gid, step_index), parent.decision == ACTIVE))
+        self._last_steps.append(self._start_all(now_ms, starts, parent))
         return True
 
-    def _start_all(self, now_ms: int, starts: list[StartRun], family: str, is_dependent: bool) -> Steps[None]:
+    def _start_all(self, now_ms: int, starts: list[StartRun], parent: Run) -> Steps[None]:
+        family, is_dependent = family_name(parent.gid, len(parent.steps) - 1), parent.decision == ACTIVE
         for position, start in enumerate(starts):
-            self.runs.put(start.new_run(now_ms)._replace(parent=family, position=position, is_dependent=is_dependent))
+            self.runs.put(
+                start.new_run(now_ms)._replace(parent=family, position=position, is_dependent=is_dependent, depth=parent.depth + 1)
+            )
             yield
 
     # From the children to the parent
@@ -58,7 +64,7 @@ class FamilyDecisions(decisions.SagaDecisions):
         if (parent := self.runs.unfinished.get(gid)) is None:
             return
         if child.is_mixed and child.is_dependent:
-            self.runs.put(parent := parent._replace(has_mixed_child=True))
+            self.runs.put(parent := parent._replace(mixed_child=child.key))
         if parent.steps[int(step_index)].state == StepState.PENDING and parent.state <= RunState.STUCK:
             self._update(now_ms, self._with_result(now_ms, parent, child))
         elif child.parent not in self.runs.families and (transaction := self.unfinished.get(gid)) is not None:

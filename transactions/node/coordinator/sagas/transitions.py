@@ -52,6 +52,12 @@ CARRIED_MAX, CARRIED_BYTES_MAX = 200, 1_024
 PREDECESSOR_RETENTION_MS_MAX = 3_600_000
 """How long a restarted run is retained for late attempts, and never for longer than it has lived, so that a loop leaves only one or two."""
 RESTORED = "it was restored from a backup, and may have continued or been rolled back after the backup was taken"
+DIVERGED = (
+    "was repeated, and its services have not called all the actions of the earlier attempts; let the actions read the data on which the "
+    "handler decides"
+)
+DEPTH_MAX = 100
+"""The maximum nesting of children, so that an endless recursion does not use up the cluster's runs."""
 
 SURVIVALS = {EventKind.FAILED, EventKind.COMMIT, EventKind.CHILDREN, *TIMED}
 """The events besides a completed attempt which show that the run does not kill its worker."""
@@ -97,7 +103,7 @@ def advanced(run: Run, events: list[Event], now_ms: int, *, has_workflows: bool,
         if run.lost_count and has_workflows and event.kind in SURVIVALS:
             run = run._replace(lost_count=0)
         if event.kind in ATTEMPT_ENDS:
-            run = _after_attempt(run, event)
+            run = _after_attempt(run, event, now_ms)
         elif run.state == RUNNING:
             if (event.kind > EventKind.HALT and not has_workflows) or (event.kind > EventKind.RESTART and not is_strict):
                 raise Refusal(f"the event {event.kind} cannot be used until `quorate upgrade finish` has been run")
@@ -117,6 +123,8 @@ def advanced(run: Run, events: list[Event], now_ms: int, *, has_workflows: bool,
 def _check_child(run: Run, event: Event) -> None:
     if event.kind == EventKind.COMMIT and event.text == RESTARTING:
         raise Refusal("a child cannot restart, because its parent is waiting for it; start it as a run of its own instead")
+    if event.kind == EventKind.CHILDREN and run.depth >= DEPTH_MAX:
+        raise Refusal(f"children can be nested at most {DEPTH_MAX} deep; use a loop, or restart the first run")
     if run.is_dependent and event.kind == EventKind.COMMIT:
         raise Refusal("a child cannot commit before its parent; remove its `saga.commit()`, or call it after the parent's")
     if run.is_dependent and event.kind == EventKind.ACTION and "cancel" not in handlers_of(event.text):
@@ -149,7 +157,7 @@ def _after_event(run: Run, event: Event, now_ms: int, *, has_workflows: bool, is
             return become(_with_step(run, event, step, is_strict=is_strict), WAITING, now_ms)
         case EventKind.FINISH if run.is_dependent:
             _check_next(run, event)
-            steps = (*run.steps, Step(StepKind.PARENT, run.parent.partition(".")[0], now_ms))
+            steps = (*run.steps, Step(StepKind.PARENT, run.parent_gid, now_ms))
             return become(run, WAITING, now_ms, steps=steps, result=event.data, deadline_ms=0)
         case EventKind.FINISH:
             _check_next(run, event)
@@ -213,13 +221,19 @@ def with_joined(run: Run, action: JoinedAction) -> Run:
     return run
 
 
-def _after_attempt(run: Run, event: Event) -> Run:
+def _after_attempt(run: Run, event: Event, now_ms: int) -> Run:
     """Records the end of an attempt. No limit of the journal applies, because the attempt has had its effect."""
     if run.pending is None or event.step_index != len(run.steps) - 1 or run.pending.kind not in ATTEMPTED:
         return run  # An interrupted worker repeats the events whose response it has missed.
     if event.kind == EventKind.FAILED:
         return _with_last_step(run, error=event.text)
-    return _completed(run, StepState.DONE if event.kind == EventKind.RETURNED else StepState.REFUSED, event.data, event.text)
+    if event.kind == EventKind.REFUSED:
+        return _completed(run, StepState.REFUSED, event.data, event.text)
+    run = _completed(run, StepState.DONE, event.data)
+    if not run.joined or event.text == str(run.joined_count(event.step_index) or "") or run.state != RUNNING:
+        return run
+    reason = f"step {event.step_index + 1} {DIVERGED}"
+    return cancelled(run, reason, now_ms) if run.decision == ACTIVE else _stuck(run, f"{reason}. A retry accepts their effects", now_ms)
 
 
 def _completed(run: Run, state: StepState, value: bytes, error: str = "") -> Run:
@@ -334,8 +348,11 @@ def after_phase_two(run: Run, now_ms: int, steady_ms: int, *, has_workflows: boo
     """Continues or ends a run that has no unfinished branches."""
     if run.state in (FINISHING, ROLLING_BACK) and not run.awaits_threads:
         history = run.packed_history() if has_workflows else b""
-        if run.joined or run.has_mixed_child:
-            run = run._replace(joined=(), is_mixed=run.is_mixed or run.has_mixed_child)
+        if run.joined:
+            run = run._replace(joined=())
+        if run.mixed_child and not run.is_mixed:
+            reason = f"its child {run.mixed_child} has a mixed outcome{run.reason and '; before that, '}{run.reason}"
+            run = run._replace(is_mixed=True, reason=reason[:NOTE_LENGTH_MAX])
         return become(run, ENDED, now_ms, due_ms=steady_ms + run.retention_ms, arguments=b"", trace="", steps=(), history=history)
     return become(run, READY, now_ms) if run.state == CONFIRMING else run
 

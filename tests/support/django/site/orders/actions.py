@@ -1,12 +1,18 @@
 """The durable sagas of the test project. They are in an app of their own, because they need a named service."""
 
+from contextvars import Context
 from pathlib import Path
 
+from django.test import Client
 from shop.actions import debit, record, reserve
 
 from quorate.django import action, coordinator
 from quorate.django.project import lifetime
 from quorate.sync.transactions import OutboxMessage, Refused
+from quorate.sync.transactions.hooks import header_for
+from quorate.transactions.application.core.calls import record_vote
+from quorate.transactions.application.core.current import open_transaction
+from quorate.transactions.model.header import HEADER
 from tests.support.waiting import wait_until
 
 
@@ -53,3 +59,16 @@ def slow(saga) -> None:
 
 def publish(topic: str, message: OutboxMessage) -> None:
     (slow if topic == "slow" else order).start(message.body)
+
+
+@coordinator.action(calls_services=True)
+def call_the_service() -> None:
+    header = header_for(open_transaction())
+    response = Context().run(Client(raise_request_exception=False).get, "/joining", headers={HEADER: header})
+    record_vote(open_transaction(), response.get(HEADER), "shop", response.status_code)
+
+
+@coordinator.saga("remote", version=1)
+def remote(saga) -> None:
+    call_the_service()
+    raise Refused("unpaid")

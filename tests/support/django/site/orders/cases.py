@@ -11,7 +11,7 @@ from django.test import TestCase, TransactionTestCase
 from shop.actions import hooks
 from shop.models import Entry, entries
 
-from orders.actions import order, seating
+from orders.actions import order, remote, seating
 from quorate.django import coordinator, outbox, run_worker
 from quorate.sync import BadRequest
 from quorate.sync.transactions import Outcome, UnknownRun
@@ -46,6 +46,17 @@ class Runs(ClusterMixin, TransactionTestCase):
         assert used[0].connection is None or connection.vendor == "sqlite"  # Django never closes an in-memory database.
         self.quorate_cluster.advance(60)
         assert ["try a", "cancel a"] == entries()
+
+    def test_a_view_joins_a_run_unless_its_commit_hook_would_outlast_a_rollback(self):
+        remote.start("a")
+        self.quorate_cluster.advance(1)
+        assert ["try remote", "cancel remote"] == entries()
+        hooks["try"] = lambda: transaction.on_commit(lambda: Entry.objects.create(text="hook"))
+        run = remote.start("b")
+        wait_until(lambda: "a commit hook cannot wait" in run.status().reason, "the run is stuck")
+        run.cancel()
+        self.quorate_cluster.advance(1)
+        assert ["try remote", "cancel remote"] == entries()
 
     def test_an_action_can_use_the_outbox_and_return_a_large_value(self):
         value = bytes(range(256)) * 255

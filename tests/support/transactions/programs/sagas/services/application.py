@@ -1,6 +1,5 @@
 """A process of one service. Its saga and its request handler interpret the operations of plan.py with the public API."""
 
-import asyncio
 from typing import TYPE_CHECKING
 
 from sqlalchemy import text
@@ -96,11 +95,11 @@ class Member(ServiceProcess):
         return body
 
     async def serve(self, header: str, operations: list, respond) -> None:
-        """An exception ends the request without a vote, as it does behind a framework's own error page."""
-        try:
-            async with self.coordinator.join(header) as joined:
-                await asyncio.sleep(0)
+        """Does what the middleware of a server does."""
+        async with self.coordinator.join(header) as joined:
+            try:
                 body = [await self._operate(None, each) for each in operations]
+            except Exception as error:
+                respond((500, await joined.vote_for_error(error), None))
+            else:
                 respond((200, await joined.vote(), body))
-        except Exception:
-            respond((500, None, None))

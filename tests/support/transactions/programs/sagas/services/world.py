@@ -27,7 +27,7 @@ from tests.support.transactions.programs.sagas.world import TIMING
 from tests.support.transactions.programs.simulated.database import Server, Transaction
 from tests.support.transactions.programs.simulated.processes import simulation
 
-PATIENCE_S = 600
+PATIENCE_S = 150
 DELAYS_MS = {"fine": [30], "slow": [3_000], "repeated": [30, 6_000], "lost": [30], "broken": [30]}
 """The longest delay of each copy of a request. A lost or broken request is served, but its sender gets nothing, or a proxy's error."""
 
@@ -141,7 +141,7 @@ class World:
             respond((200 if action in self._barrier else 409,))
 
         (status,) = await self.send(serve, (502,))
-        yield SimpleNamespace(status=status, url=URL(url), content_type="application/json", read=lambda: asyncio.sleep(0, b"%d" % label))
+        yield SimpleNamespace(status=status, url=URL(url), text=lambda errors: asyncio.sleep(0, str(label)))
 
     # Callers and faults
 
