@@ -1,6 +1,7 @@
 # The image for the shop's services and the cluster's nodes. docker-compose.yml mounts the services' source code.
 FROM python:3.15-slim-bookworm
-RUN useradd --system --uid 10001 --home-dir /data shop && mkdir /data && chown shop:shop /data
+RUN useradd --system --uid 10001 --home-dir /data shop && mkdir /data && chown shop:shop /data && python -m venv /opt/shop
+ENV PATH=/opt/shop/bin:$PATH
 WORKDIR /build
 # The dependencies are in a separate layer, which stays cached when only the source changes.
 COPY pyproject.toml ./
