@@ -5,7 +5,7 @@ function, and so frees the thread.
 """
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import islice
 from typing import Any, Concatenate, Literal, NoReturn, overload
@@ -69,7 +69,8 @@ class SagaContext(Handle[aio.SagaContext]):
 
     @documented_like(aio.SagaContext.gather)
     def gather(self, children: Iterable[SagaCall[Any]], /, *, return_exceptions: bool = False) -> list[Any]:
-        calls = list(islice(children, CHILDREN_MAX + 1))  # A generator's code must run in this thread.
+        # A generator's code must run in this thread.
+        calls = list(islice(children, CHILDREN_MAX + 1)) if isinstance(children, Iterator) else children
         return in_transaction(partial(self._inner.gather, calls, return_exceptions=return_exceptions))
 
     @documented_like(aio.SagaContext.commit)

@@ -587,7 +587,7 @@ def deduplication_by_the_wall_clock(patch: Patch) -> None:
 
 
 def deadlines_by_the_wall_clock(patch: Patch) -> None:
-    patch.setattr(PhaseTwoDriver, "_deadline_ms", lambda driver, transaction, now_ms, unix_ms: now_ms + transaction.deadline_ms - unix_ms)
+    patch.setattr(PhaseTwoDriver, "deadline_ms", lambda driver, transaction, now_ms, unix_ms: now_ms + transaction.deadline_ms - unix_ms)
 
 
 def the_driver_accepts_negative_ages(patch: Patch) -> None:

@@ -11,7 +11,6 @@ from aiohttp.test_utils import TestServer
 from fastapi import FastAPI, HTTPException
 from sqlalchemy import event, text
 
-from quorate import BadRequest
 from quorate.transactions import Coordinator, Refused, RolledBack, TransactionMiddleware, allow_writes
 from quorate.transactions.model.administration import Administration
 from tests.support.transactions.services import cluster, new_stock, stock_of
@@ -341,9 +340,3 @@ async def test_an_http_action_is_called_as_dtm_calls_it(cluster, responses, resu
 
     query = {"class": "first", "gid": gid, "trans_type": "saga", "branch_id": "book.1"}
     assert [(f"/{op}", query | {"op": op}, {"seats": 2}, "secret") for op in ops] == requests
-
-
-@pytest.mark.parametrize("urls", [("warehouse/take", None), ("http://warehouse/take", "ftp://warehouse"), (None, None)])
-def test_an_http_action_needs_urls(urls):
-    with pytest.raises(BadRequest, match="a URL that begins with http"):
-        Coordinator("127.0.0.1:1", service="shop").http_action("take", urls[0], cancel=urls[1])

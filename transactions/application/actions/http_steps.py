@@ -25,6 +25,8 @@ class HttpStep:
         for argument, each in {"url": url, "cancel": url if cancel_url is None else cancel_url}.items():
             is_http = isinstance(each, str) and each.startswith(("http://", "https://")) and bool(urlsplit(each).hostname)
             require(is_http, argument, "a URL that begins with http:// or https://", each)
+        if not (isinstance(headers, Mapping) and all(isinstance(each, str) for pair in headers.items() for each in pair)):
+            raise BadRequest("headers must be a mapping of strings to strings")  # The values may be secret.
         self._url = url
         self._cancel_url = cancel_url
         self._headers = {"Content-Type": "application/json", **headers}

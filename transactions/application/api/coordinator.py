@@ -22,7 +22,7 @@ from quorate.cluster.client import Client, connect
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.enclosing import admit_write, must_be_awaited
 from quorate.errors import BadRequest, QuorateError, Unavailable
-from quorate.inputs.arguments import check_number, require
+from quorate.inputs.arguments import check_flags, check_number, require
 from quorate.transactions.application.actions import http_steps
 from quorate.transactions.application.actions.actions import SagaStep
 from quorate.transactions.application.actions.functions import name_of
@@ -268,6 +268,7 @@ class Coordinator:
             ```
         """
         decorator, calls_services = partial(self.action, **retries), retries.pop("calls_services", False)
+        check_flags(calls_services=calls_services)
         policy = cast(RetryOptions, retries)
         RetryPolicy(**policy)  # An invalid option is refused before a decorator is returned.
         if function is None:

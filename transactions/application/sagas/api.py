@@ -11,7 +11,7 @@ from typing import Any, Concatenate, Literal, NoReturn, cast, overload
 from quorate import tracing
 from quorate.enclosing import must_be_awaited
 from quorate.errors import BadRequest
-from quorate.inputs.arguments import check_number, require
+from quorate.inputs.arguments import check_flags, check_number, require
 from quorate.inputs.signatures import signature_of
 from quorate.transactions.application.actions.actions import CompensableAction
 from quorate.transactions.application.actions.functions import Function, as_function
@@ -67,6 +67,7 @@ def _describe_parameter(parameter: Parameter) -> str:
 
 
 async def _gather(execution: Execution, calls: Iterable[object], *, is_atomic: bool) -> list[Any]:
+    require(isinstance(calls, Iterable), "children", "several calls; for one, use `saga.call`", calls)
     listed = list(islice(calls, CHILDREN_MAX + 1))
     try:
         children = Children(listed, is_atomic=is_atomic)
@@ -248,6 +249,7 @@ class SagaContext:
             Refused: The refusal of the first child that was rolled back. Before the commit, none of the children has an effect then.
             Mixed: If an operator has ended a child without completing it.
         """
+        check_flags(return_exceptions=return_exceptions)
         return await _gather(self._execution, children, is_atomic=not return_exceptions)
 
     @must_be_awaited

@@ -15,7 +15,7 @@ from tests.support.waiting import until
 __all__ = ["shop"]
 
 
-class SoldOut(Refused):
+class PartSoldOut(Refused):
     pass
 
 
@@ -45,7 +45,7 @@ def refusing(shop, refused_item):
         await shop.hold(item)
         if item == refused_item:
             await saga.sleep(1)
-            raise SoldOut("sold out", item=item)
+            raise PartSoldOut("sold out", item=item)
         return item
 
     return child
@@ -101,14 +101,14 @@ def test_a_refusal_reaches_the_parent_with_its_class_after_its_compensation(shop
             await saga.commit()
         try:
             first, refusal = await shop.parts(1, 2, return_exceptions=return_exceptions)(saga)
-        except SoldOut as error:
+        except PartSoldOut as error:
             first, refusal = None, error
         return first, type(refusal).__name__, refusal.details, await saga.record("calls", lambda: "cancel 2" in shop.calls)
 
     @family
     async def _():
         shop.child = refusing(shop, 2)
-        assert (1 if return_exceptions else None, "SoldOut", {"item": 2}, True) == await (await shop.start(function)).result(timeout=10)
+        assert (1 if return_exceptions else None, "PartSoldOut", {"item": 2}, True) == await (await shop.start(function)).result(timeout=10)
         assert sorted(["hold", "hold", "cancel 2", sibling]) == sorted(shop.calls)
 
 
@@ -239,7 +239,7 @@ def test_a_saga_of_another_service_is_called_by_name_once_it_has_been_deployed(s
     @bank.saga("pay", version=3)
     async def pay(saga, cents):
         if cents > 10:
-            raise SoldOut("too much", item=cents)
+            raise PartSoldOut("too much", item=cents)
         return cents, {"set"}
 
     remote = RemoteSaga("bank", "pay")

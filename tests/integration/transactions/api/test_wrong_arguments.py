@@ -34,7 +34,17 @@ DECLARING: dict[str, dict[str, tuple]] = {
         "backoff_max": (1, -1, nan),
         "retry_on": (OSError, "OSError", [OSError]),
         "timeout": (None, 0, -1, nan, inf, "1", True),
+        "calls_services": FLAG,
     },
+    "Coordinator.http_action": {
+        "name": NAME,
+        "url": ("http://stock/take", None, "stock/take", "http://"),
+        "cancel": (None, "", "ftp://stock", 7),
+        "headers": ({}, None, "a=b", {"a": 1}),
+        "timeout": (1, 0, nan),
+    },
+    "RemoteSaga": {"service": ("a", None, "", 7, "a/b"), "name": NAME},
+    "RemoteSaga.child": {"arguments": (1, object())},
     "Coordinator.database": {"name": NAME, "url": (URL, None, "shop"), "mode": ("local", "tcc", None), "sessionmaker": (None, "Session")},
     "Coordinator.finish_branches_in": {"name": NAME, "url": (URL, None)},
     "Coordinator.keys": {"group": ("a", None, ["a"])},
@@ -103,9 +113,12 @@ SAGAS: dict[str, dict[str, tuple]] = {
     "Coordinator.run_sagas": {"concurrency": (1, 0, nan, "1", 10_000), "shutdown_timeout": (0, -1, nan, "1", None)},
     "Saga.start": {"id": NAME, "args": ((), (object(),)), "kwargs": ({}, {"a": object()})},
     "Saga.get": {"id": NAME},
+    "Saga.child": {"args": ((), (object(),)), "kwargs": ({}, {"a": object()})},
     "SagaRun.signal": {"name": NAME, "value": (1, object()), "id": (None, 7, "", "a\nb")},
     "SagaRun.cancel": {"reason": ("a", None, OSError())},
     "SagaRun.result": {"timeout": (0, nan, "1")},
+    "SagaContext.call": {"child": ("the child", None, "order", print)},
+    "SagaContext.gather": {"children": ([], None, 7, [None], "the child"), "return_exceptions": FLAG},
     "SagaContext.sleep": {"seconds": DELAY},
     "SagaContext.wait": {"name": NAME, "timeout": (60, *DELAY[1:])},
     "SagaContext.receive": {"names": (("a",), (), ("",), (["a", "b"],)), "timeout": (60, *DELAY[1:])},
@@ -142,7 +155,7 @@ def test_the_tables_have_every_public_argument() -> None:
     wanted = {(label, name) for label, each in found.items() for name in inspect.signature(each).parameters if name != "self"}
     covered = {(label, name) for label, table in (DECLARING | RUNNING | SAGAS).items() for name in table}
 
-    assert {("Coordinator.action", "retries")} == wanted - covered
+    assert {("Coordinator.action", "retries"), ("Coordinator.http_action", "retries")} == wanted - covered
 
 
 def calls(tables: dict[str, dict[str, tuple]]) -> Iterator[tuple[str, dict[str, Any], str]]:
@@ -196,7 +209,16 @@ def test_each_wrong_value_is_refused(api: Any, tmp_path: Path, monkeypatch: pyte
         coordinator = api.Coordinator(service="shop")
         shop = label.startswith(("Database", "Outbox")) and coordinator.database("shop", URL, mode="local")
         outbox = label.startswith("Outbox") and shop.outbox()
-        check(label, given, expected, Coordinator=coordinator, Database=shop, Outbox=outbox, SagaStep=coordinator.action(repr))
+        check(
+            label,
+            given,
+            expected,
+            Coordinator=coordinator,
+            Database=shop,
+            Outbox=outbox,
+            SagaStep=coordinator.action(repr),
+            RemoteSaga=api.RemoteSaga("a", "b"),
+        )
 
     shop = (coordinator := api.Coordinator(data=tmp_path / "log", service="shop")).database("shop", URL, mode="local")
     objects = {"Coordinator": coordinator, "Database": shop, "Outbox": shop.outbox(print, backoff=inf), "Keys": coordinator.keys()}
@@ -229,13 +251,21 @@ def test_each_wrong_value_for_a_durable_saga_is_refused(api: Any, tmp_path: Path
     def operate(context: Any, *args: object, **kwargs: object) -> Any:
         label, given, _ = cases[int(context.id)]
         is_restart = label == "Saga.restart"
-        return context.commit() if args else call(saga if is_restart else context, label, given, context=context, step=step)
+        if args:
+            return context.commit()
+        child = "the child" in given.values() and other.child()
+        return call(saga if is_restart else context, label, given, context=context, step=step, child=child)
 
     async def operate_async(context: Any, *args: object, **kwargs: object) -> None:
         await operate(context, *args)
 
+    def nothing(context: Any) -> None: ...
+
+    async def nothing_async(context: Any) -> None: ...
+
     function = operate if api is sync else operate_async
     saga, step = coordinator.saga("order", version=1)(function), coordinator.action(list_arguments)
+    other = coordinator.saga("other", version=1)(nothing if api is sync else nothing_async)
     shop = coordinator.database("shop", f"sqlite:///{tmp_path}/shop.db", mode="local")
     outbox = shop.outbox()
 
@@ -252,6 +282,8 @@ def test_each_wrong_value_for_a_durable_saga_is_refused(api: Any, tmp_path: Path
                         completed(call(outbox, label, given, session=session, saga=saga, run=saga.get("a")))
                 case "Saga", "start" | "get" as member:
                     completed(getattr(saga, member)(given["id"], *given.get("args", ()), **given.get("kwargs", {})))
+                case "Saga", "child":
+                    saga.child(*given["args"], **given["kwargs"])
                 case "SagaRun", member:
                     with suppress(TimeoutError):
                         completed(getattr(completed(saga.start(member)), member)(**given))
