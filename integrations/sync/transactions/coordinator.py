@@ -187,12 +187,13 @@ class Coordinator:
     def http_action(
         self, name: str, url: str, *, cancel: str | None, headers: Mapping[str, str] = frozendict(), **retries: Unpack[RetryOptions]
     ) -> Action[[object], Any]:
-        def http_action(payload: object) -> None:
-            """Stands in for the function, because the requests are made on the event loop."""
+        def stand_in(payload: object) -> None:
+            """The step has no function of the application, because its requests are made on the event loop."""
 
+        stand_in.__name__ = str(name)
         return Action(
             self._lifetime,
-            http_action,
+            stand_in,
             lambda _: self._lifetime.coordinator.http_action(name, url, cancel=cancel, headers=headers, **retries),
         )
 

@@ -31,6 +31,7 @@ TESTED_BY_BEHAVIOR = {
     "Coordinator.action": "test_actions.py",
     "Coordinator.database": "test_engines.py",
     "Coordinator.finish_branches_in": "tests/full/sync/transactions/test_processes.py",
+    "Coordinator.http_action": "test_saga_services.py",
     "Coordinator.run_sagas": "test_sagas.py",
     "Coordinator.saga": "test_sagas.py",
     "Saga.restart": "test_sagas.py",

@@ -7,7 +7,7 @@ import requests
 from flask import Flask, request
 from sqlalchemy import text
 
-from quorate.sync import embedded
+from quorate.sync import BadRequest, embedded
 from quorate.sync.transactions import Coordinator, Refused, RolledBack, TransactionMiddleware
 from tests.support.sync.wsgi import serving
 from tests.support.transactions.services import new_stock, stock_of
@@ -20,7 +20,10 @@ def test_the_work_of_children_in_other_services_follows_the_parent(tmp_path):
         shop, warehouse = Coordinator(client, service="shop"), Coordinator(client, service="warehouse")
         app.wsgi_app = TransactionMiddleware(app.wsgi_app, coordinator=warehouse)
         session.trust_env = False
-        http, notify = shop.requests(session), shop.http_action("notify", f"http://{address}/dtm", cancel=f"http://{address}/dtm")
+        http, dtm = shop.requests(session), f"http://{address}/dtm"
+        notify = shop.http_action("notify", dtm, cancel=dtm, headers={"Tenant": "/a"})
+        with pytest.raises(BadRequest, match="attempts"):
+            shop.http_action("other", dtm, cancel=None, attempts=0)
 
         @warehouse.database("warehouse", url, mode="local").action
         def take(session, count):
@@ -32,7 +35,7 @@ def test_the_work_of_children_in_other_services_follows_the_parent(tmp_path):
             session.execute(text("UPDATE stock SET n = n + :count"), {"count": count})
 
         app.add_url_rule("/<int:count>", "take", lambda count: [take(count)], methods=["POST"])
-        app.add_url_rule("/dtm", "dtm", lambda: ops.append(request.args["op"]) or {}, methods=["POST"])
+        app.add_url_rule("/dtm", "dtm", lambda: ops.append(request.args["op"] + request.headers["Tenant"]) or {}, methods=["POST"])
 
         @shop.action(calls_services=True, backoff=0.001)
         def order(count):
@@ -58,4 +61,4 @@ def test_the_work_of_children_in_other_services_follows_the_parent(tmp_path):
             with pytest.raises(RolledBack, match="no such customer"):
                 checkout.start("8", True).result(timeout=PATIENCE_S)
 
-    assert (4, ["action", "action", "compensate"]) == (asyncio.run(stock_of(url)), ops)
+    assert (4, ["action/a", "action/a", "compensate/a"]) == (asyncio.run(stock_of(url)), ops)
