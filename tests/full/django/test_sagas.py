@@ -36,7 +36,7 @@ def test_a_worker_waits_for_the_cluster_and_hands_its_run_over_on_sigterm(projec
         wait_until((project.folder / "begun").exists, "the step begins")
         worker.terminate()
         assert (0, ["slow step"]) == (worker.wait(PATIENCE_S), entries())
-    assert "Sagas: shop/order/1, shop/seating/1, shop/slow/1." in log.read_text()
+    assert "Sagas: shop/order/1, shop/remote/1, shop/seating/1, shop/slow/1." in log.read_text()
     with project.worker():
         wait_until(lambda: ["slow step", "debit a"] == entries(), "the next worker continues")
 
