@@ -41,6 +41,10 @@ CANNOT_WAIT = (
     "cannot wait for the outcome of a durable saga, which may outlive this process; do its work in the action's confirm handler, or call "
     "the action inside `with allow_writes():` if it may run at once, even if the saga then rolls back"
 )
+OTHER_ARGUMENTS = (
+    "its arguments differ from those in an earlier attempt of the step; read data and create IDs inside the action, or let the saga pass "
+    "them"
+)
 STEM_LENGTH_MAX, ID_DIGEST_BYTES = 40, 8
 REASON_LENGTH_MAX = 400
 """The length to which the reason of a no vote is cut. Proxies limit a response's headers to a few kilobytes."""
@@ -122,10 +126,7 @@ class StepHost(ActionHost):
         if not isinstance(result, OtherValue):
             return action
         if not is_equal(result.value, action.arguments):
-            raise Refused(
-                "its arguments differ from those in an earlier attempt of the step; read data and create IDs inside the action, or let the "
-                "saga pass them"
-            )
+            raise Refused(OTHER_ARGUMENTS)
         return await self._register(action._replace(arguments=result.value))
 
 
