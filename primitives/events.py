@@ -2,7 +2,7 @@
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable
 
 from quorate.errors import Overloaded
 from quorate.loops import running_loop
@@ -14,11 +14,30 @@ UNREAD_MAX = 1_000
 class Reader[E]:
     """The state of one consumer that is iterating over the events."""
 
-    def __init__(self, first: Iterable[E]) -> None:
-        self.unread: deque[E | None] = deque(first)
+    def __init__(self, unread: deque[E | None]) -> None:
+        self.unread = unread
         """The buffered events. None marks the point at which the reader fell behind."""
         self.has_events = asyncio.Event()
         self.loop = asyncio.get_running_loop()
+
+
+class EventIterator[E](AsyncIterator[E]):
+    """The iterator of one reader. Unlike the generator inside it, it shows whether the next event has already been published."""
+
+    def __init__(self, events: AsyncGenerator[E], unread: deque[E | None]) -> None:
+        self._events = events
+        self._unread = unread
+
+    def __anext__(self) -> Awaitable[E]:
+        return anext(self._events)
+
+    async def aclose(self) -> None:
+        await self._events.aclose()
+
+    @property
+    def _has_buffered(self) -> bool:
+        """True if the next event has been published. `quorate.sync` takes such events in one batch."""
+        return bool(self._unread) and self._unread[0] is not None
 
 
 class Events[E]:
@@ -35,12 +54,17 @@ class Events[E]:
             if not call_in_loop(reader.loop, reader.has_events.set) or is_behind:
                 self._readers.pop(reader, None)
 
-    async def read(self, first: Iterable[E] = ()) -> AsyncIterator[E]:
+    def read(self, first: Iterable[E] = ()) -> AsyncIterator[E]:
         """Yields the initial events (`first`), and then every newly published event.
 
         If the reader falls too far behind, raises Overloaded at the point where events were dropped.
         """
-        reader = Reader(first)
+        unread: deque[E | None] = deque()
+        return EventIterator(self._read(first, unread), unread)
+
+    async def _read(self, first: Iterable[E], unread: deque[E | None]) -> AsyncGenerator[E]:
+        unread.extend(first)
+        reader = Reader(unread)
         self._readers[reader] = None
         try:
             while True:

@@ -84,6 +84,11 @@ class Subscription:
                 await self._check_leader()
         return self._buffer.popleft()
 
+    @property
+    def _has_buffered(self) -> bool:
+        """True if the next notification has arrived. `quorate.sync` takes such notifications in one batch."""
+        return bool(self._buffer)
+
     async def _begin(self, deadline_ms: int) -> None:
         """Starts the subscription, with retries. A failed attempt might still have created a subscription on the node, so that subscription
         is cancelled before the next attempt.

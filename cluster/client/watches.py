@@ -129,6 +129,11 @@ class Watch:
         self._bytes -= self._sizes.popleft()
         return events.popleft()
 
+    @property
+    def _has_buffered(self) -> bool:
+        """True if the next event has arrived. `quorate.sync` takes such events in one batch."""
+        return bool(self._events)
+
     def close(self) -> None:
         """Closes the watch and discards its unread events. An iteration that is waiting for the next event ends."""
         self._closed = True

@@ -1,9 +1,12 @@
-"""The synchronous cluster client, with its leases, watches and key-value transactions."""
+"""The synchronous cluster client, with its leases, watches and key-value transactions.
+
+Relies on internals of Python: a `for` statement, unlike a call, runs no signal handler after it has taken an item. An interrupted watch
+therefore loses no change. Tested by tests/integration/sync/test_interrupts.py.
+"""
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Generator, Iterable
-from contextlib import aclosing
+from collections.abc import Callable, Generator, Iterable
 from functools import partial
 from os import PathLike
 from types import TracebackType
@@ -20,11 +23,19 @@ from quorate.errors import BadRequest
 from quorate.sync.bridge.calls import clean_up, run, run_on_loop
 from quorate.sync.bridge.runtime import ExitStage, current_runtime
 from quorate.sync.bridge.statements import HeldBlock
-from quorate.sync.bridge.wrappers import Attribute, Event, Handle, Wrapper, blocking, documented_like, iterate, iterating, on_loop
+from quorate.sync.bridge.wrappers import (
+    Attribute,
+    Event,
+    Handle,
+    Wrapper,
+    blocking,
+    documented_like,
+    iterate,
+    iterating,
+    on_loop,
+    read_batch,
+)
 lazy from quorate.cluster import embedded as server
-
-SCAN_BATCH_COUNT = 256
-"""The number of keys that `scan` takes from the loop at a time. Switching threads for each key would take longer than reading the key."""
 
 
 class _Resource[R: aio.Lease | aio.Watch | aio.Subscription](Handle[R]):
@@ -88,9 +99,10 @@ class _Stream[S: aio.Watch | aio.Subscription, T](_Resource[S]):
 
     def __init__(self, inner: S) -> None:
         super().__init__(inner)
-        self._reading: asyncio.Task[T] | None = None
-        """The task that reads the next item. It outlives a timeout, because short timeouts would otherwise abort every subscription."""
+        self._reading: asyncio.Task[None] | None = None
+        """The task that reads the next batch. It outlives a timeout, because short timeouts would otherwise abort every subscription."""
         self._unread: deque[T] = deque()
+        """The rest of the last batch, from which threads take items without a call to the loop."""
 
     def __enter__(self) -> Self:
         run(self._inner.__aenter__, undo=lambda _: self._undo())
@@ -103,17 +115,28 @@ class _Stream[S: aio.Watch | aio.Subscription, T](_Resource[S]):
         return self._next(None)
 
     def _next(self, timeout: float | None) -> T:
+        inner = self._inner  # This raises in a forked child, which must not repeat its parent's items.
+        if (item := self._take_unread()) is not None:
+            return item
         try:
-            return run(partial(self._receive, self._inner, timeout), undo=self._unread.appendleft)
+            return run(partial(self._receive, inner, timeout), undo=self._unread.appendleft)
         except StopAsyncIteration:
             raise StopIteration from None
+
+    def _take_unread(self) -> T | None:
+        try:
+            for item in iter(self._unread.popleft, None):
+                return item
+        except IndexError:
+            pass
+        return None
 
     async def _receive(self, inner: Any, timeout: float | None) -> T:
         now = self._runtime.loop.time
         deadline = None if timeout is None else now() + timeout
-        while not self._unread:
+        while (item := self._take_unread()) is None:
             if (reading := self._reading) is None:
-                reading = self._reading = self._runtime.spawn(anext(inner))
+                reading = self._reading = self._runtime.spawn(read_batch(inner, self._unread))
                 reading.add_done_callback(lambda task: task.cancelled() or task.exception())  # The next call raises the error, if any.
             try:
                 await asyncio.wait([reading], timeout=None if deadline is None else deadline - now())
@@ -122,11 +145,11 @@ class _Stream[S: aio.Watch | aio.Subscription, T](_Resource[S]):
                 raise
             if not reading.done():
                 raise StopAsyncIteration  # The caller could not tell a TimeoutError from that of a signal handler.
-            if self._reading is reading:  # Otherwise another thread has taken the item.
+            if self._reading is reading:  # Otherwise another thread has seen the outcome.
                 self._reading = None
                 if not reading.cancelled():
-                    return reading.result()
-        return self._unread.popleft()
+                    reading.result()
+        return item
 
 
 class Watch(_Stream[aio.Watch, WatchEvent]):
@@ -143,7 +166,17 @@ class Watch(_Stream[aio.Watch, WatchEvent]):
     """
 
     revision = Attribute[int]("The revision up to which the watch has received all changes.")
-    close = on_loop(aio.Watch.close)
+
+    @documented_like(aio.Watch.close)
+    def close(self) -> None:
+        run(partial(self._close, self._inner))
+
+    async def _leave(self) -> None:
+        await self._close(self._object)
+
+    async def _close(self, inner: aio.Watch) -> None:
+        inner.close()
+        self._unread.clear()
 
     def get(self, *, timeout: float | None = None) -> WatchEvent | None:
         """Waits for the next change. Use this method instead of iteration to limit the wait.
@@ -292,9 +325,8 @@ class Client(Wrapper[aio.Client]):
         consistency: Consistency = LINEARIZABLE,
         timeout: float | None = None,
     ) -> Generator[KeyValue]:
-        scan = partial(self._inner.scan, start, end, prefix=prefix, revision=revision, consistency=consistency, timeout=timeout)
-        for batch in iterate(lambda: _batched(scan())):
-            yield from batch
+        for page in iterate(partial(self._inner._pages, start, end, prefix, revision, consistency, timeout)):
+            yield from page
 
     @documented_like(aio.Client.txn)
     def txn(self, *, timeout: float | None = None) -> KeyValueTransaction:
@@ -382,17 +414,6 @@ class Client(Wrapper[aio.Client]):
 
 def _id(lease: Lease | int) -> int:
     return lease.id if isinstance(lease, Lease) else lease
-
-
-async def _batched(items: Any) -> AsyncIterator[list[KeyValue]]:
-    batch = []
-    async with aclosing(items):
-        async for item in items:
-            batch.append(item)
-            if len(batch) == SCAN_BATCH_COUNT:
-                yield batch
-                batch = []
-    yield batch
 
 
 def connect(

@@ -1,6 +1,7 @@
 """The client's operations on keys: reads, writes, transactions and watches."""
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from contextlib import aclosing
 from typing import cast
 
 from quorate.awaiting import decision
@@ -214,11 +215,18 @@ class KeyOperations(Operations):
             Compacted: The revision was compacted before or during the scan.
             FutureRevision: The revision does not exist yet.
         """
+        async with aclosing(self._pages(start, end, prefix, revision, consistency, timeout)) as pages:
+            async for page in pages:
+                for item in page:
+                    yield item
+
+    async def _pages(
+        self, start: Text, end: Text, prefix: Text | None, revision: int, consistency: Consistency, timeout: float | None
+    ) -> AsyncGenerator[Sequence[KeyValue]]:
         low, high = bounds(start, end, prefix)
         while True:
             page = decoding.decode_range(await self._read(commands.range(low, high, revision=revision), consistency, timeout))
-            for item in page.items:
-                yield item
+            yield page.items
             if not page.more or not page.items:
                 return
             low, revision = page.items[-1].key + b"\0", revision or page.revision

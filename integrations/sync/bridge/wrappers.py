@@ -6,6 +6,7 @@ type checkers, so the two cannot diverge.
 
 import asyncio
 import inspect
+from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator
 from contextlib import AbstractAsyncContextManager, suppress
 from contextvars import ContextVar
@@ -20,6 +21,11 @@ from quorate.primitives.decorators import ASYNC_KINDS, BlockPolicy, Policy, kind
 from quorate.sync.bridge.calls import Block, clean_up, run, run_on_loop, without_await
 from quorate.sync.bridge.runtime import Runtime, current_runtime
 from quorate.sync.bridge.statements import guarded, on_missed_exit
+
+BATCH_COUNT_MAX = 1_000
+"""The most items that a thread takes from an iterator at once. A thread switch costs as much as dozens of items, and a batch no longer
+counts towards the limit of the iterator's buffer.
+"""
 
 _being_created: ContextVar[Wrapper[object] | None] = ContextVar("quorate_being_created", default=None)
 
@@ -166,20 +172,36 @@ def iterating[T, **P, V](method: Callable[Concatenate[T, P], AsyncIterator[V]]) 
     return cast("Callable[Concatenate[Wrapper[T], P], Generator[V]]", like(method, wrapper, returns))
 
 
+async def read_batch[T](iterator: AsyncIterator[T], batch: deque[T]) -> None:
+    """Waits for the next item and appends it to `batch`, followed by the items that the iterator has already buffered.
+
+    An iterator takes part through its `_has_buffered` attribute, which promises that its next step neither waits nor raises. An error
+    therefore never overtakes an item. The others are never read ahead: an observed state would be stale, and a message's lease would start.
+    """
+    batch.append(await anext(iterator))
+    for _ in range(BATCH_COUNT_MAX - 1):
+        if not getattr(iterator, "_has_buffered", False):
+            break
+        batch.append(await anext(iterator))
+
+
 def iterate[T](make: Callable[[], AsyncIterator[T]]) -> Generator[T]:
     """Yields the items of the asynchronous iterator that `make` returns on the loop. Closing the generator closes that iterator."""
     runtime = current_runtime()
     iterator: AsyncIterator[T] | None = None
+    batch: deque[T] = deque()
 
-    async def advance() -> T:
+    async def advance() -> None:
         nonlocal iterator
         iterator = iterator or make()
-        return await anext(iterator)
+        await read_batch(iterator, batch)
 
     try:
         with suppress(StopAsyncIteration):
             while not runtime.is_inherited:
-                yield run(advance)
+                if not batch:
+                    run(advance)
+                yield batch.popleft()
             raise BadRequest("this iteration began before fork() and belongs to the parent process; start another one")
     finally:
         if (close := getattr(iterator, "aclose", None)) is not None:

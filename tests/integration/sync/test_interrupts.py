@@ -170,7 +170,9 @@ def test_an_interrupted_with_statement_does_not_keep_its_lease_alive(client: Cli
     wait_until(lambda: not client.leases().ids)
 
 
-def test_an_interrupted_watch_loses_no_change(client: Client, name: str) -> None:
+@pytest.mark.parametrize("batch_count_max", [1, 2, 1_000])
+def test_an_interrupted_watch_loses_no_change(client: Client, name: str, monkeypatch: pytest.MonkeyPatch, batch_count_max: int) -> None:
+    monkeypatch.setattr("quorate.sync.bridge.wrappers.BATCH_COUNT_MAX", batch_count_max)
     revisions, seen = [client.put(name, "x").revision for _ in range(150)], []
     with client.watch(name, from_revision=revisions[0]) as watch:
 
@@ -179,6 +181,7 @@ def test_an_interrupted_watch_loses_no_change(client: Client, name: str) -> None
                 seen[sys.maxsize :] = [event.revision]  # Unlike `append`, this is not a call, so it cannot be interrupted.
                 break
 
+        read()
         for _ in interrupting(read):
             read()
 

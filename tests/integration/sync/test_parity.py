@@ -66,6 +66,7 @@ TESTED_BY_BEHAVIOR = {
     "SqlBackend.acquire": "test_contracts.py",
     "RedisBackend.acquire": "test_contracts.py",
     "ZooKeeperBackend.acquire": "test_contracts.py",
+    "Client.scan": "test_a_scan_passes_on_its_arguments",
     "RateLimiter.wait": "test_a_rate_limiter_passes_its_arguments_to_both_steps_of_a_wait",
     "RateLimitMiddleware.__init__": "test_wsgi_rate_limit.py",
     "ServiceClient.httpx": "test_service_transports.py",
@@ -107,6 +108,10 @@ def test_a_rate_limiter_passes_its_arguments_to_both_steps_of_a_wait(objects: di
     assert ["timeout"] == lost_arguments(objects["RateLimiter"].wait, quorate.RateLimiter, "allow", {"timeout": (7, 7)})
     monkeypatch.setattr(quorate.RateLimiter, "allow", lambda *_: False)
     assert [] == lost_arguments(objects["RateLimiter"].wait, quorate.RateLimiter, "_wait_after_refusal", {"timeout": (7, 7)})
+
+
+def test_a_scan_passes_on_its_arguments(objects: dict) -> None:
+    assert [] == lost_arguments(objects["Client"].scan, quorate.Client, "_pages", {})
 
 
 def test_a_call_of_a_service_passes_on_its_arguments(objects: dict) -> None:
