@@ -1,6 +1,7 @@
 """Runs a command line with Typer, importing only the module of the requested subcommand.
 
-Help, shell completion and the error for an unknown command need all subcommands, so in those cases every module is imported.
+Shell completion and the error for an unknown command need all subcommands, so in those cases every module is imported. The help needs
+them only if another package may add subcommands.
 """
 
 import os
@@ -76,6 +77,8 @@ SERVICE_COMMANDS = "quorate.service_commands"
 
 Each entry point is named after its subcommand, so the subcommand can be found without importing all services.
 """
+SERVICES = "quorate.services"
+"""A copy of `services.ENTRY_POINTS`, whose module is slow to import."""
 PLAIN_COMMANDS = ("put", "get", "del", "cas")
 """The subcommands that scripts call most often, and that can run without Typer's argument parsing. Their parameters must not use Typer's
 callbacks, prompts or environment variables.
@@ -256,7 +259,10 @@ def application_for(words: Sequence[str]) -> typer.Typer:
     if COMPLETION not in os.environ:
         name = next(iter(_without_root_options(words)), "")
         app = root_application()
-        if name == "--version" or _add_module_of(app, name):
+        if not words or name in ("--help", "-h"):
+            if not _may_have_plugins():
+                return app
+        elif name == "--version" or _add_module_of(app, name):
             return app
     add_plugins()
     return complete_application()
@@ -284,6 +290,12 @@ def add_plugins() -> None:
         return
     for service in services.values():
         service.add_commands(app)
+
+
+def _may_have_plugins() -> bool:
+    """Returns True if another package provides subcommands or a service. Quorate's own services add no subcommands."""
+    points = entry_points()
+    return bool(points.select(group=PLUGINS)) or any(not point.module.startswith("quorate.") for point in points.select(group=SERVICES))
 
 
 def _add_module_of(app: typer.Typer, name: str) -> bool:

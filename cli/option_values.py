@@ -32,7 +32,8 @@ from quorate.cli.output import without_passwords
 from quorate.inputs import values
 from quorate.inputs.files import expand_path
 from quorate.text import escape_controls
-from quorate.units import parse_duration, parse_number, parse_size, parse_whole_duration, parse_whole_number
+lazy from quorate.cli.root_help import print_help
+lazy from quorate.units import parse_duration, parse_number, parse_size, parse_whole_duration, parse_whole_number
 
 ValueParser = Callable[[str], object]
 
@@ -53,6 +54,9 @@ class RootGroup(TyperGroup):
     def invoke(self, ctx: Any) -> Any:
         with _escaping_usage_errors():
             return super().invoke(ctx)
+
+    def format_help(self, ctx: Any, formatter: Any) -> None:
+        print_help(self, ctx)  # Typer's own method also prints the help, and leaves the formatter empty.
 
 
 @contextmanager

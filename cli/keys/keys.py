@@ -16,11 +16,11 @@ from quorate.cli.options import (
     consistency,
 )
 from quorate.cli.output import Json, bytes_of, item_json
+from quorate.cluster.client import Client  # Not lazy, so that it is imported while the garbage collector is still paused.
 from quorate.cluster.replicated_log import Consistency
 from quorate.errors import QuorateError, TooLarge
 from quorate.inputs.files import InputTooLarge, read_bytes
 from quorate.text import counted, visible
-lazy from quorate.cluster.client import Client
 lazy from quorate.cluster.kv_api.limits import DELETED_KEYS_MAX, VALUE_BYTES_MAX
 lazy from quorate.cluster.kv_api.results import DeleteResult
 

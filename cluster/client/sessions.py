@@ -5,7 +5,7 @@ to open the session. That request carries a nonce, so it is safe to retry.
 """
 
 import asyncio
-import secrets
+import os
 from collections.abc import Callable
 from contextlib import suppress
 from random import Random, SystemRandom
@@ -34,7 +34,7 @@ def nonce() -> bytes:
     """Returns a nonce that identifies a request to open a session, so that retries are recognized. The nonce comes from the operating
     system, so forked processes get different values.
     """
-    return secrets.token_bytes(NONCE_BYTES)
+    return os.urandom(NONCE_BYTES)
 
 
 class SessionKeeper:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Iterable
 
 from quorate.cluster.replicated_log import COMMAND_BYTES_MAX
 from quorate.errors import BadRequest, TooLarge
-from quorate.units import format_size
+lazy from quorate.units import format_size
 
 UNENCODABLE = (OverflowError, TypeError, ValueError)
 """The exceptions that msgpack raises for an integer larger than 64 bits, an unknown type, invalid Unicode or excessive nesting."""

@@ -6,11 +6,11 @@ line, an environment variable or a file is parsed before it gets here (`values.p
 
 import re
 from collections.abc import Collection
-from decimal import Decimal
 from math import inf
 from numbers import Integral, Real
 from types import UnionType
 from typing import get_args
+lazy from decimal import Decimal
 
 from quorate.errors import BadRequest
 
@@ -39,7 +39,8 @@ def check_flags(**flags: object) -> None:
 
 def check_number(value: object, argument: str, *, minimum: float = -inf, above: float | None = None, maximum: float = inf) -> None:
     """Requires a number within the given bounds. A bool is refused, and so is NaN, which is the only number that differs from itself."""
-    if not isinstance(value, int | float | Decimal | Real) or isinstance(value, bool) or value != value:
+    # Two checks, so that the usual numbers do not import `decimal`.
+    if not (isinstance(value, int | float) or isinstance(value, Decimal | Real)) or isinstance(value, bool) or value != value:  # noqa: SIM101
         raise BadRequest(f"{argument} must be a number, got {value!r:.80}")
     if above is not None and value <= above:
         raise BadRequest(f"{argument} must be greater than {above:,}, got {value!r:.80}")

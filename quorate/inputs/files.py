@@ -8,7 +8,7 @@ from json import detect_encoding
 from pathlib import Path
 from typing import IO, cast
 
-from quorate.units import format_size
+lazy from quorate.units import format_size
 
 TEXT_BYTES_MAX = 4 << 20
 """The maximum size of a configuration file. For comparison, a file that defines 10,000 replication groups takes about 1 MiB."""

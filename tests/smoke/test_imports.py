@@ -34,6 +34,9 @@ NOT_FOR_GET = (
     *NEVER_AT_START,
     *SERVER,
     *(module for module in COMMAND_LINE if module != "quorate.cli.keys.keys"),
+    "decimal",
+    "fractions",
+    "hmac",
     "pydantic",
     "quorate.cluster.local.cluster",
     "quorate.cluster.node.services",
@@ -90,12 +93,14 @@ def test_a_command_imports_neither_other_commands_nor_the_server(cluster: LocalC
     by_get = imported_by_command(cluster, "get", "key")
     by_command_of_service = imported_by_command(cluster, "locks")
     by_version = imported_by_command(cluster, "--version")
+    by_help = imported_by_command(cluster, "--help")
 
     assert {"quorate.cli.keys.keys", "quorate.cluster.client.client"} <= by_get
     assert [] == among(by_get, NOT_FOR_GET)
     assert [] == among(by_command_of_service, (*NEVER_AT_START, *SERVER, "quorate.transactions", "redis", "kazoo"))
     assert ["quorate.cli.primitives.lock_listing"] == among(by_command_of_service, COMMAND_LINE)
     assert [] == among(by_version, (*NOT_FOR_GET, *COMMAND_LINE, "asyncio"))
+    assert [] == among(by_help, (*NOT_FOR_GET, *COMMAND_LINE, "asyncio"))
 
 
 def test_a_node_imports_no_command_or_test_kit_and_aiohttp_only_for_a_request_that_is_not_a_probe(cluster: LocalCluster) -> None:

@@ -53,6 +53,8 @@ def test_every_option_of_the_root_is_skipped_with_its_value_or_is_a_known_switch
                 assert {"watch"} == names_in(application_for([spelling, "get", "watch"])), spelling
             elif spelling == "--compose":
                 assert {"watch"} == names_in(application_for([spelling, "watch", "get"]))
+            elif spelling in ("--help", "-h"):
+                assert set() == names_in(application_for([spelling, "get", "watch"])), spelling
             elif spelling != "--version":
                 assert dispatch.complete_application() is application_for([spelling, "get", "watch"]), spelling
 
@@ -62,10 +64,22 @@ def test_only_the_named_command_is_loaded(line: str) -> None:
     assert {"watch"} == names_in(application_for(line.split()))
 
 
-@pytest.mark.parametrize("line", ["", "--help", "-h get", "--data", "gte", "--data get"])
-def test_help_and_usage_errors_get_the_complete_application(line: str) -> None:
+@pytest.mark.parametrize("line", ["--data", "gte", "--data get"])
+def test_usage_errors_get_the_complete_application(line: str) -> None:
     assert dispatch.complete_application() is application_for(line.split())
     assert {"get", "lock", "transactions"} <= names_in(dispatch.complete_application())
+
+
+@pytest.mark.parametrize("line", ["", "--help", "-h get", "--data here --help"])
+def test_the_help_loads_no_command_and_equals_that_of_the_loaded_commands(
+    line: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert set() == names_in(application_for(line.split()))
+    code, from_table = run(line.split()), capsys.readouterr().out
+    monkeypatch.setattr(dispatch, "_may_have_plugins", lambda: True)
+
+    assert (code, from_table) == (run(line.split()), capsys.readouterr().out), "update SUMMARIES in cli/root_help.py"
+    assert "Print the value of a key." in from_table
 
 
 def test_shell_completion_gets_the_complete_application(monkeypatch: pytest.MonkeyPatch) -> None:

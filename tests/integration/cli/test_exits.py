@@ -152,6 +152,15 @@ def test_an_installed_package_adds_a_command(tmp_path: Path) -> None:
     assert (0, "hello to you\n", "") == (done.returncode, done.stdout, done.stderr)
 
 
+@pytest.mark.full
+def test_the_help_lists_the_command_of_an_installed_package(tmp_path: Path) -> None:
+    text = "def add(app):\n    app.command('hello', help='Greet the user.')(lambda: None)\n"
+    done = with_package(tmp_path, text, "quorate.commands", "greeting:add", "--help")
+
+    assert "hello  Greet the user." in done.stdout
+    assert "Print the value of a key." in done.stdout
+
+
 def test_a_service_that_cannot_be_imported_is_reported_and_the_help_works(tmp_path: Path) -> None:
     done = with_package(tmp_path, "import nowhere", "quorate.services", "greeting:Hello", "--help")
 
