@@ -7,21 +7,27 @@ Invariant: a unit is admitted only after it has been drawn from a recorded chunk
 
 A pool is a counter that processes increment without conflicts. It has one cluster key for each power of two, and a process draws 2**i units
 by writing key i, which increments that key's version. The value of each key is the total at which the pool is empty.
+
+Every write checks what it assumes about the pool. A process can therefore skip the read and assume that a key is as it left it, or unused.
+It does so while that assumption keeps proving true, because a failed write costs more than a read.
 """
 
 from collections import Counter, OrderedDict
 from dataclasses import dataclass
+from itertools import chain, repeat
 from math import ceil, exp
+from typing import NamedTuple
 
 from quorate.cluster.kv_api import commands
-from quorate.cluster.kv_api.commands import Relation, Target
+from quorate.cluster.kv_api.commands import Comparison, Relation, Target
 from quorate.cluster.kv_api.results import RangeResult
+from quorate.errors import BadRequest
 from quorate.forks import call_in_forked_child, detect_fork
 from quorate.primitives.backends.keys.store import KeyStore, final_range
 from quorate.primitives.ratelimit.limiter import short_key
 from quorate.primitives.ratelimit.outages import KeyedLocks, OutageMonitor
 from quorate.primitives.ratelimit.rate import Rate
-from quorate.primitives.ratelimit.uses import UsageLog, first_range, name_of
+from quorate.primitives.ratelimit.uses import UsageLog, name_of
 
 CHUNKS = 20
 """The number of chunks into which the rate is divided. Processes of all releases must agree on it."""
@@ -35,6 +41,36 @@ SHORT = b"/short"
 """The suffix of the chunk that holds only the remainder of the rate. A key has at most one such chunk."""
 
 
+class Pool(NamedTuple):
+    """The state of a pool's counter keys. The defaults describe a missing pool."""
+
+    create_revision: int = 0
+    revisions: tuple[int, ...] = ()
+    """The revision at which each counter key was last written."""
+    drawn: int = 0
+    """The counter's total, which exceeds `empty_at` if processes have tried to draw more than was left."""
+    empty_at: int = 0
+
+    @property
+    def spare(self) -> int:
+        return max(0, self.empty_at - self.drawn)
+
+    def drawable(self, needed: int, wanted: int) -> int:
+        """Returns the units to draw, or 0 if the pool must be rewritten because it lacks units or counter keys."""
+        units = min(wanted, self.spare)
+        return units if units >= needed and units.bit_length() <= len(self.revisions) else 0
+
+
+class Usage(NamedTuple):
+    """What the cluster stored for a key at one revision."""
+
+    pool: Pool
+    chunk_count: int
+
+
+UNUSED = Usage(Pool(), 0)
+
+
 @dataclass(slots=True)
 class Reserve:
     """The units of one key that this process has drawn and can admit without a request."""
@@ -46,6 +82,8 @@ class Reserve:
     """A moving average of the units that this process draws per period."""
     undrawn: int = 0
     """The units that the cluster had left after the last draw."""
+    usage: Usage = UNUSED
+    """The key's usage after the last draw."""
 
 
 class Quota:
@@ -64,6 +102,8 @@ class Quota:
         self._drawing = KeyedLocks()
         self._demand: Counter[str] = Counter()
         """The total cost of the pending requests for each key. The first of these requests draws for all of them."""
+        self._was_as_expected = {True: True, False: True}
+        """Whether the last pool that was read was as expected: for a key that was new to this process (True), and for a known key."""
         call_in_forked_child(self)
 
     def take_reserved(self, key: str, cost: int) -> int | None:
@@ -104,88 +144,138 @@ class Quota:
             reserve.left = 0
         return reserve
 
-    def _keep(self, key: str, drawn: int, undrawn: int) -> None:
+    def _keep(self, key: str, drawn: int, undrawn: int, usage: Usage) -> None:
         reserves, before, now_ms = self._reserves, self._reserve_of(key), self._store.timing.now_ms()
         reserves.pop(short_key(key), None)
         while reserves and (len(reserves) >= RESERVES_MAX or next(iter(reserves.values())).until_ms + self._period_ms <= now_ms):
             reserves.popitem(last=False)
         recent = before.recent * exp(min(0, (before.until_ms - now_ms) / self._period_ms - 1)) + drawn
-        reserves[short_key(key)] = Reserve(before.since_ms, before.left + drawn, now_ms + self._period_ms, recent, undrawn)
+        reserves[short_key(key)] = Reserve(before.since_ms, before.left + drawn, now_ms + self._period_ms, recent, undrawn, usage)
 
     async def _fill_reserve(self, key: str, needed: int) -> bool:
         """Makes one attempt to draw at least `needed` units. Returns False if the limit does not have that many left."""
         if self.chunk_size == 1:
             if (left := await self.uses.add(key, needed, self._count)) is not None:
-                self._keep(key, needed, left)
+                self._keep(key, needed, left, UNUSED)
             return left is not None
         await self.uses.resume()
         if self.uses.is_exhausted(key, needed):
             return False
-        pool = await self._monitor.track(self._store.range(prefix=self._pool_of(key)))
-        reserve, spare = self._reserve_of(key), _spare_in(pool)
-        share = STEADY_PREFETCH_SHARE if reserve.until_ms >= reserve.since_ms + 2 * self._period_ms else PREFETCH_SHARE
-        wanted = max(needed, int(self._demand[key] - reserve.left + reserve.recent * share))
-        drawable = min(wanted, spare)
-        if drawable < needed or drawable.bit_length() > len(pool.items):
-            return await self._rewrite_pool(key, pool, needed, wanted)
-        await self._draw(key, pool, drawable)
+        reserve = self._reserve_of(key)
+        expected = reserve.usage if reserve.until_ms > self._store.timing.now_ms() else UNUSED
+        is_new = expected is UNUSED
+        if self._was_as_expected[is_new] and await self._fill_without_reading(key, expected, needed):
+            return True
+        found = await self._monitor.track(self._store.range(prefix=self._pool_of(key)))
+        pool = _pool_in(found)
+        self._was_as_expected[is_new] = pool == expected.pool
+        if drawable := pool.drawable(needed, self._wanted(key, needed)):
+            await self._draw(key, pool, drawable)
+            return True
+        chunks = await self._monitor.track(self._store.range(prefix=self.uses.prefix_of(key), limit=self._chunk_count, keys_only=True))
+        if any(chunk.create_revision > found.revision for chunk in chunks.items):
+            return True
+        has_short = any(chunk.key.endswith(SHORT) for chunk in chunks.items)
+        unrecorded = max(0, (self._chunk_count * self.chunk_size if has_short else self._count) - chunks.total * self.chunk_size)
+        if pool.spare + unrecorded < needed:
+            self.uses.note_exhausted(key, needed)
+            return False
+        await self._rewrite_pool(key, pool, needed, unrecorded)
         return True
+
+    async def _fill_without_reading(self, key: str, expected: Usage, needed: int) -> bool:
+        """Tries one write, on the condition that the key's usage is as expected. Returns True if it drew at least `needed` units."""
+        pool = expected.pool
+        if drawable := pool.drawable(needed, self._wanted(key, needed)):
+            return await self._draw(key, pool, drawable) >= needed
+        # Only a read shows which chunks have expired and whether one is short, so only whole chunks below the limit count here.
+        unrecorded = max(0, self._count // self.chunk_size - expected.chunk_count) * self.chunk_size
+        if pool.spare + unrecorded < needed or not self.uses.expects_room(key):
+            return False
+        if expected is not UNUSED:  # A process that adds a chunk also changes the pool.
+            return await self._rewrite_pool(key, pool, needed, unrecorded)
+        # Chunks can outlast their pool.
+        has_no_chunks = commands.compare_range(*commands.prefix(self.uses.prefix_of(key)), Target.VERSION, Relation.EQUAL, 0)
+        try:
+            return await self._rewrite_pool(key, pool, needed, unrecorded, has_no_chunks)
+        except BadRequest:  # A cluster whose log is still at command version 2 cannot compare a range.
+            return False
+
+    def _wanted(self, key: str, needed: int) -> int:
+        """Returns the units to draw: those of all pending requests, and some in advance."""
+        reserve = self._reserve_of(key)
+        share = STEADY_PREFETCH_SHARE if reserve.until_ms >= reserve.since_ms + 2 * self._period_ms else PREFETCH_SHARE
+        return max(needed, int(self._demand[key] - reserve.left + reserve.recent * share))
 
     def _pool_of(self, key: str) -> bytes:
         return self._pools + name_of(key) + b"\0"
 
-    async def _draw(self, key: str, pool: RangeResult, wanted: int) -> None:
-        """Draws up to `wanted` units from a pool. This needs no lease, so most short-lived processes leave none behind."""
-        first = pool.items[0]
+    def _counters_of(self, key: str, width: int) -> list[bytes]:
+        return [self._pool_of(key) + b"%02d" % bit for bit in range(width)]
+
+    async def _draw(self, key: str, pool: Pool, wanted: int) -> int:
+        """Draws up to `wanted` units from a pool, and returns their number.
+
+        This needs no lease, so most short-lived processes leave none behind.
+        """
+        counters, value = self._counters_of(key, len(pool.revisions)), b"%d" % pool.empty_at
         is_same_pool = [
-            commands.compare(first.key, Target.CREATE_REVISION, Relation.EQUAL, first.create_revision),
-            commands.compare(first.key, Target.VALUE, Relation.EQUAL, first.value),
+            commands.compare(counters[0], Target.CREATE_REVISION, Relation.EQUAL, pool.create_revision),
+            commands.compare(counters[0], Target.VALUE, Relation.EQUAL, value),
         ]
         operations = [
-            commands.range(prefix=self._pool_of(key)),
-            *(commands.put(item.key, item.value, keep_lease=True) for bit, item in enumerate(pool.items) if wanted >> bit & 1),
+            *(commands.put(counter, value, keep_lease=True) for bit, counter in enumerate(counters) if wanted >> bit & 1),
             commands.range(prefix=self.uses.prefix_of(key), count_only=True),
+            commands.range(prefix=self._pool_of(key)),
         ]
         result = await self._monitor.track(self._store.transaction(is_same_pool, operations))
-        if result.succeeded:
-            spare, unrecorded = _spare_in(first_range(result)), max(0, self._count - final_range(result).total * self.chunk_size)
-            self._keep(key, min(wanted, spare), max(0, spare - wanted) + unrecorded)
+        if not result.succeeded:
+            return 0
+        chunks, after = result.results[-2], _pool_in(final_range(result))
+        assert isinstance(chunks, RangeResult), chunks
+        drawn = wanted - min(wanted, max(0, after.drawn - after.empty_at))  # Other processes may have emptied the pool first.
+        self._keep(key, drawn, after.spare + max(0, self._count - chunks.total * self.chunk_size), Usage(after, chunks.total))
+        return drawn
 
-    async def _rewrite_pool(self, key: str, pool: RangeResult, needed: int, wanted: int) -> bool:
-        """Adds the chunks and the counter keys that a pool lacks, and draws from it, unless another process changes the pool first."""
-        size, spare, prefix = self.chunk_size, _spare_in(pool), self.uses.prefix_of(key)
-        chunks = await self._monitor.track(self._store.range(prefix=prefix, limit=self._chunk_count, keys_only=True))
-        if any(chunk.create_revision > pool.revision for chunk in chunks.items):
-            return True
-        has_short = any(chunk.key.endswith(SHORT) for chunk in chunks.items)
-        unrecorded = max(0, (self._chunk_count * size if has_short else self._count) - chunks.total * size)
-        if spare + unrecorded < needed:
-            self.uses.note_exhausted(key, needed)
-            return False
+    async def _rewrite_pool(self, key: str, pool: Pool, needed: int, unrecorded: int, *conditions: Comparison) -> bool:
+        """Adds the chunks and the counter keys that a pool lacks, and draws from it. Returns False if another process changed it first.
+
+        At most `unrecorded` units may be added.
+        """
+        size, spare, wanted = self.chunk_size, pool.spare, self._wanted(key, needed)
         number = ceil(max(0, needed - spare) / size)
         added = min(number * size, unrecorded)
         drawn = min(wanted, spare + added)
-        width = max(len(pool.items), min(wanted, size - 1).bit_length())
-        counters = [self._pool_of(key) + b"%02d" % bit for bit in range(width)]
-        empty_at = _drawn_from(pool) + 2**width - 1 + spare + added - drawn  # Writing the counter keys adds 2**width - 1.
-        revisions = {item.key: item.mod_revision for item in pool.items}
-        is_unchanged = [commands.compare(each, Target.MOD_REVISION, Relation.EQUAL, revisions.get(each, 0)) for each in counters]
+        width = max(len(pool.revisions), min(wanted, size - 1).bit_length())
+        counters = self._counters_of(key, width)
+        total = pool.drawn + 2**width - 1  # Writing the counter keys adds 2**width - 1.
+        empty_at = total + spare + added - drawn
+        is_unchanged = [
+            commands.compare(counter, Target.MOD_REVISION, Relation.EQUAL, revision)
+            for counter, revision in zip(counters, chain(pool.revisions, repeat(0)))
+        ]
         batch = await self.uses.open_batch(number + width)
         own = self.uses.new_keys(key, batch, number)
         if added < number * size:
             own[-1] += SHORT
         values = dict.fromkeys(own, b"") | dict.fromkeys(counters, b"%d" % empty_at)
-        before = await self.uses.write(key, batch, values, is_unchanged)
-        if before is not None and number and before + number > self._chunk_count:  # Older releases record chunks without a pool.
+        written = await self.uses.write(key, batch, values, [*is_unchanged, *conditions])
+        if written is None:
+            return False
+        chunk_count = written.earlier_count + number
+        if number and chunk_count > self._chunk_count:  # Older releases record chunks without a pool.
             await self.uses.delete(list(values))
-        elif before is not None and self.uses.confirm(batch):
-            self._keep(key, drawn, spare + unrecorded - drawn)
+            return False
+        if not self.uses.confirm(batch):
+            return False
+        after = Pool(pool.create_revision or written.revision, (written.revision,) * width, total, empty_at)
+        undrawn = after.spare + max(unrecorded - added, self._count - chunk_count * size)
+        self._keep(key, drawn, undrawn, Usage(after, chunk_count))
         return True
 
 
-def _drawn_from(pool: RangeResult) -> int:
-    return sum(item.version << bit for bit, item in enumerate(pool.items))
-
-
-def _spare_in(pool: RangeResult) -> int:
-    return max(0, int(pool.items[0].value) - _drawn_from(pool)) if pool.items else 0
+def _pool_in(found: RangeResult) -> Pool:
+    if not (counters := found.items):
+        return UNUSED.pool
+    drawn = sum(counter.version << bit for bit, counter in enumerate(counters))
+    return Pool(counters[0].create_revision, tuple(counter.mod_revision for counter in counters), drawn, int(counters[0].value))

@@ -20,7 +20,7 @@ from quorate.clock import sleep
 from quorate.cluster.client.lease import Lease
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.results import RangeResult, TxnResult
-from quorate.errors import LeaseNotFound, Overloaded, QuorateError
+from quorate.errors import BadRequest, LeaseNotFound, Overloaded, QuorateError
 from quorate.forks import call_in_forked_child
 from quorate.primitives.backends.keys.store import KeyStore, StoreLease, final_range
 from quorate.primitives.backends.per_loop import is_running
@@ -71,6 +71,12 @@ class Rejection(NamedTuple):
     recheck_ms: int
 
 
+class Written(NamedTuple):
+    earlier_count: int
+    """The number of uses of the rate limit key before the write."""
+    revision: int
+
+
 class UsageLog:
     """Records this process's uses of one rate limit in the cluster, and deletes them after one period."""
 
@@ -113,15 +119,15 @@ class UsageLog:
         for _ in range(WRITES_MAX):
             batch = await self.open_batch(number)
             own = self.new_keys(key, batch, number)
-            before = await self.write(key, batch, dict.fromkeys(own, b""))
-            if before is None:
+            written = await self.write(key, batch, dict.fromkeys(own, b""))
+            if written is None:
                 continue
-            if before + number > count_max:
+            if written.earlier_count + number > count_max:
                 await self.delete(own)
                 self.note_exhausted(key, number)  # This comes last, so that a later waiter is not rejected and queued first.
                 return None
             if self.confirm(batch):
-                return count_max - before - number
+                return count_max - written.earlier_count - number
             await self.delete(own)
         raise Overloaded(
             f"cannot record rate limit usage, because the cluster is too slow: {WRITES_MAX} consecutive writes took too long; "
@@ -145,6 +151,14 @@ class UsageLog:
         last = self._full.get(self.prefix_of(key))
         return last is not None and number >= last.number and self._timing.now_ms() < last.recheck_ms
 
+    def expects_room(self, key: str) -> bool:
+        """Returns True if a write for this key is worth trying without a read.
+
+        That is not so within a period of the key's last rejection, nor in a process without batches, whose rejection would cost a lease.
+        """
+        last = self._full.get(self.prefix_of(key))
+        return bool(self._batches) and (last is None or last.recheck_ms + self._period_ms <= self._timing.now_ms())
+
     def note_exhausted(self, key: str, number: int) -> None:
         self._full[self.prefix_of(key)] = Rejection(number, self._timing.now_ms() + self.batch_ms // RECHECKS_PER_BATCH)
         if len(self._full) > FULL_MAX:
@@ -165,8 +179,10 @@ class UsageLog:
         """Returns unique cluster keys for `number` uses of a rate limit key."""
         return [self.prefix_of(key) + f"{batch.lease.id:x}/{next(self._numbers)}".encode() for _ in range(number)]
 
-    async def write(self, key: str, batch: Batch, values: Mapping[bytes, bytes], when: Sequence[commands.Comparison] = ()) -> int | None:
-        """Writes cluster keys in a batch. Returns the number of earlier uses of the rate limit key, or None if nothing was written."""
+    async def write(
+        self, key: str, batch: Batch, values: Mapping[bytes, bytes], when: Sequence[commands.Comparison] = ()
+    ) -> Written | None:
+        """Writes cluster keys in a batch. Returns None if nothing was written."""
         operations = [commands.range(prefix=self.prefix_of(key), count_only=True)]
         operations += (commands.put(each, value, lease=batch.lease.id) for each, value in values.items())
         is_first = not batch.key_count
@@ -179,6 +195,9 @@ class UsageLog:
         except LeaseNotFound:
             batch.open_until_ms, self._spare_ms = 0, SPARE_MS
             return None
+        except BadRequest:
+            batch.key_count -= len(values)
+            raise
         finally:
             batch.pending_count -= 1
             batch.last_ms = self._timing.now_ms()
@@ -187,7 +206,7 @@ class UsageLog:
             return None
         if is_first:
             self._note_total(final_range(result).total)
-        return first_range(result).total
+        return Written(first_range(result).total, result.revision)
 
     def confirm(self, batch: Batch) -> bool:
         """Returns True if the batch's keys will last for another period. Otherwise, later batches get a larger margin."""

@@ -38,6 +38,8 @@ def measure_in_memory(scenario: Scenario, count: int) -> Cost:
 
 def measure_on_cluster(scenario: Scenario, count: int) -> Cost:
     with counting_on_nodes() as total, quiet_cluster(1) as cluster:
+        # A new cluster defers the newer commands until its first leader has recorded the command version.
+        assert cluster.run_until(lambda: all(replica.applier.machine.version for replica in cluster.replicas()), SECOND // 5)
         names = (f"p{number}" for number in numbers())
         _, process = cluster.client(next(names))
         task = process.spawn(scenario(lambda: cluster.client(next(names))[0], total, count))
