@@ -56,7 +56,7 @@ A release that adds commands or groups, or changes the effect of a command, must
 - Version 5 added long batches and durable sagas, and lets idle groups sleep.
 - Version 6 added restarts, repeated signals, handled failures and concurrency limits to durable sagas.
 - Version 7 changed how the coordinator and the topics tell a repeated request from a new one, and how signals reach durable sagas. It
-  also lets the etcd port hide the keys of the primitives.
+  also lets the etcd port hide the keys of the primitives, and the nodes choose the jobs of a work queue.
 """
 
 COMMANDS_VERSION = max(FORMATS)

@@ -13,6 +13,8 @@ from quorate.cluster.replica.pacing import LONG_EFFORT
 EFFORT_MAX: Final = LONG_EFFORT
 SAMPLED_KEYS_MAX: Final = 100
 """An estimate stops at EFFORT_MAX, and looks at the records of this many keys in each range, so that it is always cheap itself."""
+KEYS_PER_JOB: Final = 4
+"""The usual number of keys that claiming or completing a job changes."""
 
 
 def adds_data(command: bytes) -> bool:
@@ -23,7 +25,7 @@ def adds_data(command: bytes) -> bool:
 
 
 def is_coordination(command: bytes) -> bool:
-    """Returns True if the command grants a lease, or if it is a transaction that deletes a single key or puts a key with a lease.
+    """Returns True if the command grants a lease, exchanges jobs, or is a transaction that deletes a single key or puts a leased key.
 
     Locks, elections, service registrations and queue workers make no other writes. These commands are therefore allowed to use the reserved
     part of the storage quota. Range deletions are excluded, because a queue producer issues one for each job that has an ID. Producers
@@ -35,15 +37,18 @@ def is_coordination(command: bytes) -> bool:
             return True
         if isinstance(part, op.Delete) and part.code == codes.DELETE:
             return True
-    return isinstance(request, op.GrantLease)
+    return isinstance(request, (op.GrantLease, op.ExchangeJobs))
 
 
 def effort_of(store: Store, command: bytes) -> int:
     """Estimates the microseconds that applying a command takes. The size of the command itself does not count."""
     if operations := lock_operations.decode(command):
         return _effort_of_locks(store, operations)
-    effort = 0
-    for part in op.parts_of(decode_request(command)):
+    effort, request = 0, decode_request(command)
+    if type(request) is op.ExchangeJobs:
+        key_count = KEYS_PER_JOB * (len(request.finished) + request.demand.job_count)
+        return min((OPERATION_EFFORT + store.locks.check_effort) * key_count, EFFORT_MAX)
+    for part in op.parts_of(request):
         effort += OPERATION_EFFORT + store.locks.check_effort + _effort_of_part(store, part)
         if effort >= EFFORT_MAX:
             return EFFORT_MAX

@@ -28,6 +28,7 @@ from quorate.cluster.kv_api.limits import (
     checked_number,
     checked_value,
 )
+from quorate.cluster.kv_api.queues import EXCHANGED_MAX, NAME_BYTES, Demand, QueueKeys
 from quorate.cluster.wire.stored_messages import StoredMessage
 from quorate.errors import TooLarge
 
@@ -186,6 +187,8 @@ class _Decoder:
                 return self._operation(command, is_extended=False)
             case [codes.SWAP, key, expected, value, _]:
                 return self._swap(checked_key(key), expected, value, self._lease(command, 4))
+            case [codes.EXCHANGE_JOBS, _, list(), _, _, bytes(), _, _, bool(), bytes()] if is_versioned:
+                return self._exchange(command)
             case [codes.PREPARE, id, began, reads, ranges, writes]:
                 id, began = _branch_identity(id, began)
                 try:
@@ -293,6 +296,17 @@ class _Decoder:
             return op.Swap(condition, Delete(codes.DELETE, key, end))
         return op.Swap(condition, Put(codes.PUT, key, checked_value(value, self._value_bytes_max), lease))
 
+    def _exchange(self, command: Any) -> Request:
+        _, prefix, finished, count, _, value, now_ms, seen_revision, is_repeat, turn = command
+        keys, count = QueueKeys(checked_key(prefix)), checked_number(count, "a count")
+        for key in keys.job_keys(bytes(NAME_BYTES)):
+            checked_key(key)
+        if max(count, len(finished)) > EXCHANGED_MAX or len(value) > NAME_BYTES or not all(map(_is_finished_job, finished)):
+            return UNKNOWN_COMMAND
+        now_ms, seen_revision = checked_number(now_ms, "a time"), checked_number(seen_revision, "a revision")
+        demand = Demand(count, self._lease(command, 4), value, now_ms, seen_revision, is_repeat, turn and checked_key(turn))
+        return op.ExchangeJobs(keys, [(job, claim) for job, claim in finished], demand)
+
     def _branch(self, began: int, reads: object, ranges: object, writes: object) -> Branch:
         if type(reads) is not list or type(ranges) is not list or type(writes) is not list:
             raise bad_request(StoredMessage.INVALID_BRANCH.format())
@@ -312,6 +326,13 @@ class _Decoder:
     def _lease(self, array: Any, position: int) -> int:
         self.lease_positions.append((array, position))
         return checked_number(array[position], "a lease id")
+
+
+def _is_finished_job(pair: object) -> bool:
+    match pair:
+        case [bytes() as job, bytes()]:
+            return len(job) == NAME_BYTES
+    return False
 
 
 def _is_transaction(array: object) -> bool:

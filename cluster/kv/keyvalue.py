@@ -21,6 +21,7 @@ from quorate.cluster.kv.index import KeyIndex
 from quorate.cluster.kv.leases import Deadlines, Lease, Leases
 from quorate.cluster.kv.locks import Rules
 from quorate.cluster.kv.prepared import finish, prepare
+from quorate.cluster.kv.queues import exchange_jobs
 from quorate.cluster.kv.reads import answer, on_view
 from quorate.cluster.kv.snapshot import encoder, renumbered, restored, revision_in
 from quorate.cluster.kv.store import Store, pack
@@ -236,6 +237,8 @@ class KeyValueMachine(ExtendedMachine):
                 return (yield from Evaluator(store).write(command))
             if isinstance(command, op.Swap):
                 return (yield from Evaluator(store).swap(command))
+            if isinstance(command, op.ExchangeJobs):
+                return exchange_jobs(store, command)
             if isinstance(command, op.Finish):
                 return (yield from finish(store, command))
             if isinstance(command, op.Prepare):

@@ -10,8 +10,10 @@ from typing import Any, Final, final
 
 from quorate.cluster.kv.history import HistoryLimits
 from quorate.cluster.kv.locks import Branch
-from quorate.cluster.kv_api.codes import TOO_LARGE
+from quorate.cluster.kv_api.codes import DELETE, DELETE_RANGE, PUT, RANGE, TOO_LARGE
+from quorate.cluster.kv_api.commands import prefix, single
 from quorate.cluster.kv_api.limits import Refusal
+from quorate.cluster.kv_api.queues import Demand, QueueKeys
 
 _BAD_ARGUMENTS: Final = "INVALID_KEY", "INVALID_BOUND", "INVALID_NUMBER", "INVALID_OPERAND", "INVALID_TTL", "INVALID_LEASE_ID"
 
@@ -138,6 +140,25 @@ class Swap:
         self.write = write
 
 
+@final
+class ExchangeJobs:
+    __slots__ = ("demand", "finished", "keys")
+
+    def __init__(self, keys: QueueKeys, finished: list[tuple[bytes, bytes]], demand: Demand) -> None:
+        self.keys = keys
+        self.finished = finished
+        self.demand = demand
+
+    @property
+    def parts(self) -> list[Request | Condition]:
+        """Operations that need the same permissions and the same lease as this command."""
+        start, end = prefix(self.keys.prefix)
+        parts: list[Request | Condition] = [Selection(RANGE, start, end), Delete(DELETE_RANGE, start, end)]
+        if self.demand.turn:
+            parts.append(Delete(DELETE, *single(self.demand.turn)))
+        return [*parts, Put(PUT, start, b"", self.demand.lease)]
+
+
 @dataclass(slots=True)
 class Prepare:
     id: str
@@ -204,11 +225,14 @@ class Simple(Enum):
 
 
 Step = Put | Delete | Selection | Transaction | Invalid
-Request = Step | Swap | Prepare | Finish | GrantLease | EndLease | CheckpointLeases | Compact | HistoryLimits | ReadLease | ListIds | Simple
+LeaseRequest = GrantLease | EndLease | CheckpointLeases | ReadLease
+Request = Step | Swap | ExchangeJobs | Prepare | Finish | LeaseRequest | Compact | HistoryLimits | ListIds | Simple
 
 
 def parts_of(request: Request) -> list[Request | Condition]:
-    """Returns the conditions and operations in all branches of a transaction or a swap. Any other request is its own only part."""
+    """Returns the conditions and operations of a transaction's branches, a swap or an exchange of jobs. Others are their only part."""
+    if type(request) is ExchangeJobs:
+        return request.parts
     if type(request) is not Transaction:
         return [request.write, request.condition] if type(request) is Swap else [request]
     parts: list[Request | Condition] = [*request.conditions]

@@ -47,11 +47,13 @@ SELECT: Final = 22
 
 LIMIT_HISTORY: Final = 23
 LEASE_CHECKPOINT: Final = 24
+EXCHANGE_JOBS: Final = 25
 
 VERSIONS = {PUT: 0, DELETE: 0, DELETE_RANGE: 0, SWAP: 0, TXN: 0, LEASE_GRANT: 0, LEASE_REVOKE: 0, LEASE_EXPIRE: 0, COMPACT: 0}
 VERSIONS |= {PREPARE: 1, FINISH: 1, LEASE_GRANT_TO: 2}
 VERSIONS |= {EXTENDED_TXN: 3, LEASE_GRANT_WITH_ID: 3, EMPTY_REVISION: 3, LIMIT_HISTORY: 3}
 VERSIONS |= {LEASE_CHECKPOINT: 4}
+VERSIONS |= {EXCHANGE_JOBS: 5}
 """Maps each command to the command version (see COMMANDS_VERSION) that introduced it. Version 0 predates versioning. The state machine
 executes a command only if the log has been upgraded to at least that version.
 """

@@ -46,7 +46,7 @@ def _error(status: Any, message: Any = "", number: Any = None, *_: object) -> Qu
 _new_tuple = tuple.__new__
 
 
-def _array(data: bytes) -> Any:
+def array_of(data: bytes) -> Any:
     """Returns the decoded array of a result, or raises the error that the result represents."""
     result = unpackb(data, use_list=False)
     if result[0]:
@@ -79,7 +79,7 @@ def _put(_: Any, revision: Any, previous: Any = None, *__: object) -> PutResult:
 
 
 def decode_delete(data: bytes) -> DeleteResult:
-    return _delete(*_array(data))
+    return _delete(*array_of(data))
 
 
 def _delete(_: Any, revision: Any, deleted: Any, more: Any, previous: Any, *__: object) -> DeleteResult:
@@ -98,7 +98,7 @@ def _get(_: Any, revision: Any, pair: Any, *__: object) -> GetResult:
 
 
 def decode_range(data: bytes) -> RangeResult:
-    return _range(*_array(data))
+    return _range(*array_of(data))
 
 
 def _range(_: Any, revision: Any, total: Any, more: Any, pairs: Any, *__: object) -> RangeResult:
@@ -106,12 +106,12 @@ def _range(_: Any, revision: Any, total: Any, more: Any, pairs: Any, *__: object
 
 
 def decode_swap(data: bytes) -> results.SwapResult:
-    _, succeeded, revision, pair, *_ = _array(data)
+    _, succeeded, revision, pair, *_ = array_of(data)
     return results.SwapResult(succeeded, revision, _pair(pair))
 
 
 def decode_transaction(data: bytes) -> TxnResult:
-    return _transaction(*_array(data))
+    return _transaction(*array_of(data))
 
 
 def _transaction(_: Any, succeeded: Any, revision: Any, nested: Any, *__: object) -> TxnResult:
@@ -135,17 +135,17 @@ _NESTED: dict[int, Callable[..., PutResult | DeleteResult | GetResult | RangeRes
 
 
 def decode_prepare(data: bytes) -> None:
-    _array(data)
+    array_of(data)
 
 
 def decode_finish(data: bytes) -> results.FinishResult:
-    outcome, revision = _array(data)[1:3]
+    outcome, revision = array_of(data)[1:3]
     return results.FinishResult(results.BranchOutcome(outcome), revision)
 
 
 def _decoder[Plain: NamedTuple](kind: type[Plain]) -> Callable[[bytes], Plain]:
     """Returns a decoder for a result whose fields are encoded in the same order as the fields of `kind`."""
-    return lambda data: kind(*_array(data)[1 : len(kind._fields) + 1])
+    return lambda data: kind(*array_of(data)[1 : len(kind._fields) + 1])
 
 
 decode_lease_grant = _decoder(results.LeaseGranted)

@@ -17,6 +17,7 @@ from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv.watches import Batch, Sink, Watcher, WatchHub
 from quorate.cluster.kv_api import commands, decoding
 from quorate.cluster.kv_api.commands import Comparison, Operation, Text
+from quorate.cluster.kv_api.queues import Exchanged, decode_exchanged
 from quorate.cluster.kv_api.results import DeleteResult, RangeResult, TxnResult, WatchEvent
 from quorate.cluster.replicated_log import DEFAULT_GROUP, Consistency
 from quorate.errors import QuorateError
@@ -122,6 +123,9 @@ class MemoryStore:
 
     async def delete(self, key: Text) -> DeleteResult:
         return decoding.decode_delete(self.write(commands.delete(key)))
+
+    async def exchange_jobs(self, command: Operation) -> Exchanged:
+        return decode_exchanged(self.write(command))
 
     async def range(
         self,

@@ -11,6 +11,7 @@ from typing import Protocol
 from quorate.clock import Timing
 from quorate.cluster.client.client import Client
 from quorate.cluster.kv_api.commands import Comparison, Operation, Text
+from quorate.cluster.kv_api.queues import Exchanged, decode_exchanged
 from quorate.cluster.kv_api.results import DeleteResult, RangeResult, TxnResult, WatchEvent
 from quorate.cluster.replicated_log import Consistency
 from quorate.errors import Compacted
@@ -61,6 +62,8 @@ class KeyStore(Protocol):
 
     async def delete(self, key: Text) -> DeleteResult: ...
 
+    async def exchange_jobs(self, command: Operation) -> Exchanged: ...
+
     async def range(
         self,
         start: Text = "",
@@ -95,6 +98,9 @@ class ClientStore:
 
     def __repr__(self) -> str:
         return repr(self.client)
+
+    async def exchange_jobs(self, command: Operation) -> Exchanged:
+        return decode_exchanged(await self.client._write(command, None))
 
 
 async def read_range(

@@ -2,7 +2,7 @@
 
 from quorate.primitives.coordination.queue.dead_letters import DeadLetter
 from quorate.primitives.coordination.queue.job import Job
-from quorate.primitives.coordination.queue.layout import CLAIM, IDS_KEPT, JOB_BYTES_MAX, SEGMENT, TRIES
+from quorate.primitives.coordination.queue.layout import IDS_KEPT, JOB_BYTES_MAX, SEGMENT
 from quorate.primitives.coordination.queue.queue import SIZE_MAX, Queue, QueueStats
 
-__all__ = ["CLAIM", "IDS_KEPT", "JOB_BYTES_MAX", "SEGMENT", "SIZE_MAX", "TRIES", "DeadLetter", "Job", "Queue", "QueueStats"]
+__all__ = ["IDS_KEPT", "JOB_BYTES_MAX", "SEGMENT", "SIZE_MAX", "DeadLetter", "Job", "Queue", "QueueStats"]

@@ -6,30 +6,28 @@ affects another worker's claim.
 
 import asyncio
 from collections.abc import Callable
+from typing import NamedTuple
 
 from quorate.cluster.client.transaction import value
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.commands import Operation, single
+from quorate.cluster.kv_api.queues import TakenJob
 from quorate.primitives.backends.keys.sessions import LeaseSession
 from quorate.primitives.backends.keys.store import KeyStore, final_range
-from quorate.primitives.coordination.queue.layout import CLAIM, Layout
+from quorate.primitives.coordination.queue.layout import Layout
+
+
+def new_claim_value(store: KeyStore, session: LeaseSession) -> bytes:
+    return b"%016x" % (store.rng.getrandbits(64) ^ session.lease.id)
 
 
 class Claim:
-    """A worker's exclusive claim on one job.
+    """A worker's exclusive claim on one job."""
 
-    This object is created before the transaction that takes the job is sent, so that the job can be released even if the transaction's
-    outcome is unknown.
-    """
-
-    def __init__(self, store: KeyStore, layout: Layout, job: bytes, session: LeaseSession) -> None:
+    def __init__(self, store: KeyStore, layout: Layout, job: bytes, session: LeaseSession, value: bytes) -> None:
         self.job = job
-        self.key = layout.jobs + job + CLAIM
-        self.value = f"{store.rng.getrandbits(64) ^ session.lease.id:016x}".encode()
-        self.returned_count = 0
-        """The number of earlier attempts that were requeued."""
-        self.last_error = ""
-        """The error of the previous attempt, if that attempt raised an exception."""
+        self.key, _ = self._keys = layout.claim_keys(job)
+        self.value = value
         self.on_lost: Callable[[], None] | None = None
         self.is_discarded = False
         """True once a test's cluster has been discarded with the job, which no other worker can take any more."""
@@ -47,7 +45,7 @@ class Claim:
 
     @property
     def writes(self) -> list[Operation]:
-        return [commands.put(key, self.value, lease=self._session.lease.id) for key in (self.key, self._layout.held + self.job)]
+        return [commands.put(key, self.value, lease=self._session.lease.id) for key in self._keys]
 
     @property
     def uncounting(self) -> Operation:
@@ -65,7 +63,7 @@ class Claim:
         """Atomically deletes the claim key and applies the given writes. Returns False if the claim was lost, in which case another worker
         may have the job.
         """
-        deletes = [commands.delete(self.key), commands.delete(self._layout.held + self.job)]
+        deletes = [commands.delete(key) for key in self._keys]
         read_job = commands.range(*single(self._layout.jobs + self.job), keys_only=True)
         try:
             result = await self._session.write([value(self.key).equals(self.value)], deletes + writes, [read_job])
@@ -83,3 +81,8 @@ class Claim:
             await self.end([*self._layout.freeing(self.job), *([] if is_failure else [self.uncounting])])
 
         return self._store.background.start(release())
+
+
+class ClaimedJob(NamedTuple):
+    claim: Claim
+    job: TakenJob

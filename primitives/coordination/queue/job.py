@@ -9,7 +9,7 @@ from types import TracebackType
 from typing import Protocol
 
 from quorate.backoff import Backoff
-from quorate.cluster.kv_api.results import KeyValue
+from quorate.cluster.kv_api.queues import TakenJob
 from quorate.enclosing import admit_write
 from quorate.errors import QuorateError
 from quorate.interruptions import SHUTDOWN_SIGNALS, InterruptionWatch
@@ -20,6 +20,7 @@ from quorate.primitives.blocks import BlockCancellation, time_limit, watch_strea
 from quorate.primitives.coordination.queue.claim import Claim
 from quorate.primitives.coordination.queue.dead_letters import DEAD_MAX, DeadLetter, DeadLetters
 from quorate.primitives.coordination.queue.layout import Layout, due_ms_after, now_ms
+from quorate.primitives.coordination.queue.worker import Worker
 from quorate.primitives.endings import Ending, ending_of
 from quorate.primitives.errors import Busy, JobLost
 from quorate.tasks import cancellation_count
@@ -50,6 +51,7 @@ class JobSource(Protocol):
     backoff_max: float
     _store: KeyStore
     _layout: Layout
+    _worker: Worker
     _dead_letters: DeadLetters
 
 
@@ -64,15 +66,15 @@ class Job:
             taken the job.
     """
 
-    def __init__(self, queue: JobSource, claim: Claim, items: tuple[KeyValue, ...]) -> None:
-        job, claimed, tries = items
+    def __init__(self, queue: JobSource, claim: Claim, job: TakenJob) -> None:
         self.value = job.value
         """The payload that was passed to `Queue.put`, as bytes."""
-        self.attempt = tries.version
+        self.attempt = job.attempt
         """The number of this attempt. It starts at 1 and increases each time the job is taken again."""
-        self._failure_count = self.attempt - 1 - claim.returned_count
+        self._failure_count = self.attempt - 1 - job.returned_count
         """The number of earlier attempts that raised an exception or whose worker crashed."""
-        self._token = claimed.create_revision
+        self._token = job.token
+        self._last_error = job.last_error
         self._queue = queue
         self._store = queue._store
         self._claim = claim
@@ -151,12 +153,7 @@ class Job:
         if not self._claim.is_valid:  # The job has blocked the event loop for longer than the TTL, so no timer could cancel it.
             self._claim.release(is_failure=True)
             raise self._loss()
-        try:
-            is_done = await self._claim.end(self._queue._layout.removal(self._claim.job))
-        except asyncio.CancelledError:
-            self._claim.release(is_failure=False)  # This does nothing if the job has been removed.
-            raise
-        if not is_done:
+        if not await self._queue._worker.finish(self._claim):
             raise self._loss()
 
     async def _fail(self, error: BaseException) -> None:
@@ -178,7 +175,7 @@ class Job:
 
     async def _dead_letter_unrun(self) -> None:
         """Dead-letters a job whose attempts were already exhausted when it was taken."""
-        await self._wait_briefly(self._store.background.start(self._dead_letter(self._claim.last_error or CRASHED, has_run=False)))
+        await self._wait_briefly(self._store.background.start(self._dead_letter(self._last_error or CRASHED, has_run=False)))
 
     async def _dead_letter(self, error: str, *, has_run: bool) -> None:
         queue, claim, timing = self._queue, self._claim, self._store.timing

@@ -6,7 +6,7 @@
     job/JOB NUL tries       The key's version counts how often the job has been taken.
     job/JOB NUL claim       Prevents workers from taking the job. The key is on the worker's lease, or has no lease if the job is delayed.
 
-Safety depends only on those keys: a worker takes a job by writing the job's claim key in a transaction.
+Safety depends only on those keys: a worker takes a job by writing the job's claim key, if that key does not exist.
 The other keys are:
 
     free/JOB                The index entry of a job that can be taken.
@@ -15,6 +15,7 @@ The other keys are:
     count/delayed           Changes whenever a job is delayed, so that workers know when to read future/ again.
     returned/JOB            The key's version counts the attempts that were requeued and therefore do not count as failures.
     letter/NUMBER           Holds a dead letter.
+    void/LEASE              Keeps a command whose reply was lost from claiming jobs late. The key is attached to that lease.
 
 Each job has exactly one index entry, unless its worker's lease has expired or the job was stored without an index. The counters and
 the index are adjacent in the key space, so one small read returns the first free job and shows whether any job is missing from the index
@@ -32,6 +33,7 @@ from quorate.clock import LoopTiming, Timing, unix_ms
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.commands import Operation
 from quorate.cluster.kv_api.limits import RANGE_BYTES_MAX
+from quorate.cluster.kv_api.queues import CLAIM, NAME_BYTES, QueueKeys
 from quorate.cluster.kv_api.results import KeyValue, RangeResult
 from quorate.primitives.backends.interface import prefix_of
 from quorate.primitives.backends.keys.store import KeyStore
@@ -43,7 +45,6 @@ job becomes a dead letter.
 SEGMENT = 32
 """The maximum number of jobs whose names share their first SEGMENT_BYTES bytes. A scan reads them in one page."""
 SEGMENT_BYTES = 16
-NAME_BYTES = 33
 POSITIONED = b"n"
 """The prefix of the job names that encode a queue position. These names sort after the hexadecimal names that the previous Quorate version
 writes.
@@ -52,9 +53,6 @@ IDS_KEPT = 8_192
 """A job's idempotency key is remembered for at least this many subsequent puts, and for at most twice as many."""
 OVERVIEW_ITEMS = 4
 """The number of keys that are read to build an `Overview`, namely the three counters and the first index entry."""
-
-CLAIM = b"\0claim"
-TRIES = b"\0tries"
 
 
 class Overview(NamedTuple):
@@ -69,40 +67,29 @@ class Overview(NamedTuple):
     first_free: KeyValue | None
 
 
-class Layout:
+class Layout(QueueKeys):
     """Names the keys of one queue and builds the writes that several modules need."""
 
     def __init__(self, name: str) -> None:
+        super().__init__(prefix_of("queue", name))
         self.name = name
-        self.prefix = start = prefix_of("queue", name)
-        self._counts = start + b"count/"
-        self.put = self._counts + b"put"
-        self.done = self._counts + b"done"
-        self._delayed = self._counts + b"delayed"
-        self.free = start + b"free/"
-        self.future = start + b"future/"
-        self.held = start + b"held/"
-        self.ids = start + b"id/"
-        self.jobs = start + b"job/"
-        self.letters = start + b"letter/"
-        self.returned = start + b"returned/"
 
     @property
     def overview_query(self) -> Operation:
-        return commands.range(self._counts, self.ids, limit=OVERVIEW_ITEMS)
+        return commands.range(self.counts, self.ids, limit=OVERVIEW_ITEMS)
 
     async def read_overview(self, store: KeyStore) -> Overview:
-        return self.overview_of(await store.range(self._counts, self.ids, limit=OVERVIEW_ITEMS))
+        return self.overview_of(await store.range(self.counts, self.ids, limit=OVERVIEW_ITEMS))
 
     def overview_of(self, found: RangeResult) -> Overview:
-        counts = {item.key: item for item in found.items if item.key.startswith(self._counts)}
+        counts = {item.key: item for item in found.items if item.key.startswith(self.counts)}
         put_count, done_count = (counts[key].version if key in counts else 0 for key in (self.put, self.done))
         return Overview(
             revision=found.revision,
             put_count=put_count,
             size=put_count - done_count,
             indexed_count=found.total - len(counts),
-            delayed_revision=counts[self._delayed].mod_revision if self._delayed in counts else 0,
+            delayed_revision=counts[self.delayed].mod_revision if self.delayed in counts else 0,
             first_free=next((item for item in found.items if item.key.startswith(self.free)), None),
         )
 
@@ -126,14 +113,13 @@ class Layout:
         """Returns the writes that delay an unclaimed job. A placeholder claim key keeps workers from taking it."""
         return [
             commands.put(self.jobs + job + CLAIM, b"delayed"),
-            commands.put(self.future + f"{due_ms:016x}/".encode() + job, error),
-            commands.put(self._delayed, b""),
+            commands.put(self.due_at(due_ms) + job, error),
+            commands.put(self.delayed, b""),
         ]
 
     def removal(self, job: bytes) -> list[Operation]:
         """Returns the writes that remove an unclaimed job."""
-        keys = (self.jobs + job, self.jobs + job + TRIES, self.returned + job)
-        return [commands.put(self.done, b""), *(commands.delete(key) for key in keys)]
+        return [commands.put(self.done, b""), *map(commands.delete, self.job_keys(job))]
 
     def due_ms_of(self, entry: KeyValue) -> int:
         """Returns the due time of an index entry under future/."""

@@ -181,7 +181,7 @@ class Queue:
 
         async with time_limit(self._store.timing, timeout or None, timed_out):
             while (taken := await self._worker.take(wait if timeout != 0 else None)) is not None:
-                job = Job(self, taken.claim, taken.items)
+                job = Job(self, taken.claim, taken.job)
                 if not job._is_exhausted:
                     return job
                 await job._dead_letter_unrun()

@@ -13,8 +13,9 @@ from typing import NamedTuple
 from quorate.cluster.client.transaction import exists
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.commands import absent, prefix
+from quorate.cluster.kv_api.queues import CLAIM, NAME_BYTES, TRIES
 from quorate.primitives.backends.keys.store import KeyStore, read_range
-from quorate.primitives.coordination.queue.layout import CLAIM, NAME_BYTES, POSITIONED, SEGMENT, SEGMENT_BYTES, TRIES, Layout
+from quorate.primitives.coordination.queue.layout import POSITIONED, SEGMENT, SEGMENT_BYTES, Layout
 
 PAGE_MIN = 3 * SEGMENT + 4
 """The number of keys in the first page of a scan. The page is large enough for SEGMENT jobs with three keys each, plus the first keys of

@@ -1,8 +1,9 @@
 """Chooses the next job and claims it.
 
-A worker first tries once without coordination. If there is no job, or another worker takes the job first, the worker joins a wait queue.
-Only the worker at the head of that wait queue looks for jobs. The cost per job therefore does not depend on how many workers are idle or
-competing.
+While a queue has a backlog, the nodes choose the jobs, for many workers in one write (exchange.py). If there is no job, a worker joins a
+wait queue, and only the worker at its head looks for jobs. The cost per job therefore does not depend on how many workers are idle.
+
+A worker chooses a job itself, and claims it with a transaction, if the queue's index needs a repair or the cluster cannot choose yet.
 """
 
 import asyncio
@@ -14,6 +15,7 @@ from typing import NamedTuple
 from quorate.cluster.client.transaction import exists
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.commands import absent, prefix
+from quorate.cluster.kv_api.queues import CLAIM, NAME_BYTES, TRIES, TakenJob
 from quorate.cluster.kv_api.results import GetResult, KeyValue, TxnResult, WatchEvent
 from quorate.errors import LeaseNotFound, QuorateError, SessionExpired, Uncertain
 from quorate.isolation import reset_between_tests
@@ -22,8 +24,9 @@ from quorate.primitives.backends.keys.handle import KeyHandle
 from quorate.primitives.backends.keys.store import ClientStore, final_range, wait_for_change
 from quorate.primitives.backends.per_loop import PerLoop
 from quorate.primitives.blocks import time_limit
-from quorate.primitives.coordination.queue.claim import Claim
-from quorate.primitives.coordination.queue.layout import CLAIM, NAME_BYTES, TRIES, Layout, Overview, now_ms
+from quorate.primitives.coordination.queue.claim import Claim, ClaimedJob, new_claim_value
+from quorate.primitives.coordination.queue.exchange import Exchange, Miss
+from quorate.primitives.coordination.queue.layout import Layout, Overview, now_ms
 from quorate.primitives.coordination.queue.repair import scan, sweep
 from quorate.primitives.coordination.turns import run_in_turn, run_in_turn_unless_stalled
 from quorate.primitives.errors import Busy
@@ -41,18 +44,14 @@ permissions also cover them.
 """
 
 
-class ClaimedJob(NamedTuple):
-    claim: Claim
-    items: tuple[KeyValue, ...]
-    """The job's three keys, which hold its payload, its claim and its attempt count."""
-
-
 class Candidate(NamedTuple):
     """A job that was available when it was read."""
 
     name: bytes
     delayed: KeyValue | None = None
     """The job's index entry, if the job was delayed and is now due."""
+    is_scanned: bool = False
+    """True if the queue's index was incomplete or stale."""
 
 
 @dataclass(slots=True)
@@ -75,6 +74,7 @@ class Worker:
 
     def _reset_state(self) -> None:
         self._turn = PerLoop(asyncio.Lock)
+        self._exchange = PerLoop(partial(Exchange, self._backend, self._layout, self._ttl))
         self._first_delayed: KeyValue | None = None
         self._delayed_revision = 0
         """The value of `Overview.delayed_revision` when `_first_delayed` was read. As long as that revision is unchanged, `_first_delayed`
@@ -85,29 +85,44 @@ class Worker:
 
     async def take(self, wait: Wait | None) -> ClaimedJob | None:
         """Claims the next job. Without a `wait`, returns None if no job is available."""
-        if wait is None:
-            return await self._take(None)
-        if self._turn.get().locked():
-            wait.reason = "another task of this process was waiting ahead of this one"
-        async with self._turn.get():  # Tasks in the same process take jobs one at a time, so that they do not compete.
-            while True:
-                network = self._network
-                try:
-                    return await self._take(wait)
-                except QuorateError:
-                    if self._network is network:  # Otherwise the client was closed but is open again, as happens between tests.
-                        raise
+        while True:
+            network = self._network
+            try:
+                if (exchange := self._exchange.get()).has_backlog and isinstance(taken := await exchange.take(), ClaimedJob):
+                    return taken
+                if wait is None:
+                    return await self._take(None)
+                if self._turn.get().locked():
+                    wait.reason = "another task of this process was waiting ahead of this one"
+                async with self._turn.get():  # One task waits for all. The others follow it at once if it finds a backlog.
+                    network = self._network
+                    if not self._exchange.get().has_backlog:
+                        return await self._take(wait)
+            except QuorateError:
+                if wait is None or self._network is network:  # Otherwise the client was closed but is open again, as between tests.
+                    raise
+
+    async def finish(self, claim: Claim) -> bool:
+        """Completes a job. Returns False if the claim was lost. If the caller is cancelled, the job is completed in the background."""
+        try:
+            return await self._exchange.get().finish(claim) or await self._remove(claim)
+        except asyncio.CancelledError:
+            self._store.background.spawn(self._remove(claim))
+            raise
+
+    async def _remove(self, claim: Claim) -> bool:
+        return await claim.end(self._layout.removal(claim.job))
 
     @property
     def _network(self) -> object:
         return self._store.client._network if isinstance(self._store, ClientStore) else None
 
     async def _take(self, wait: Wait | None) -> ClaimedJob | None:
-        candidate = await self._choose(await self._layout.read_overview(self._store))
-        if candidate is None and wait is None:
-            return None
-        if candidate is not None and (taken := await self._claim(candidate, None)) is not None:
+        taken = await self._take_next(await self._layout.read_overview(self._store), None)
+        if isinstance(taken, ClaimedJob):
             return taken
+        if taken is Miss.EMPTY and wait is None:
+            return None
         if wait:
             wait.reason = "no job was available at first, and this worker's turn among the waiting workers had not come"
         queue_up, suffix = (run_in_turn, WAITING_SUFFIX) if wait else (run_in_turn_unless_stalled, POLLING_SUFFIX)
@@ -116,14 +131,21 @@ class Worker:
     async def _take_at_head(self, turn: KeyHandle | None, *, wait: Wait | None) -> ClaimedJob | None:
         while True:
             overview = await self._layout.read_overview(self._store)
-            if (candidate := await self._choose(overview)) is not None:
-                if (taken := await self._claim(candidate, turn)) is not None:
-                    return taken
-            elif wait:
+            if isinstance(taken := await self._take_next(overview, turn), ClaimedJob):
+                return taken
+            if taken is Miss.EMPTY:
+                if wait is None:
+                    return None
                 wait.reason = "no job was available"
                 await self._wait_for_job(overview.revision)
-            else:
-                return None
+
+    async def _take_next(self, overview: Overview, turn: KeyHandle | None) -> ClaimedJob | Miss:
+        if (candidate := await self._choose(overview)) is None:
+            return Miss.EMPTY
+        exchange = self._exchange.get()
+        exchange.seen_revision = overview.revision
+        taken = Miss.UNDECIDED if candidate.is_scanned else await exchange.take(turn)
+        return (await self._claim(candidate, turn) or Miss.UNDECIDED) if taken is Miss.UNDECIDED else taken
 
     async def _wait_for_job(self, revision: int) -> None:
         timing, timeout = self._store.timing, None
@@ -151,13 +173,13 @@ class Worker:
         free = None if first is None else (first.key[-NAME_BYTES:], first.create_revision)
         if is_stale:
             await sweep(self._store, self._layout)
-        if is_stale or missing_count > 0:
+        if is_scanned := is_stale or missing_count > 0:
             found = await scan(self._store, self._layout, missing_count)
             free = None if found is None else (found.name, found.revision)
         due = await self._first_due(overview)
         if due is not None and (free is None or due.create_revision < free[1]):
-            return Candidate(due.key[-NAME_BYTES:], due)
-        return None if free is None else Candidate(free[0])
+            return Candidate(due.key[-NAME_BYTES:], due, is_scanned)
+        return None if free is None else Candidate(free[0], None, is_scanned)
 
     async def _first_due(self, overview: Overview) -> KeyValue | None:
         if overview.delayed_revision != self._delayed_revision or self._is_due(self._first_delayed):
@@ -172,7 +194,8 @@ class Worker:
         """Tries to take the candidate job. Returns None if another worker took the job first."""
         while True:
             session = await self._backend.sessions.get_with_room(self._ttl)
-            claim = Claim(self._store, self._layout, candidate.name, session)
+            # The claim exists before the transaction is sent, so that the job can be released even if the outcome is unknown.
+            claim = Claim(self._store, self._layout, candidate.name, session, new_claim_value(self._store, session))
             try:
                 result = await self._write_claim(candidate, claim, turn)
                 returned, entry = (each.item for each in result.results[-3:-1] if isinstance(each, GetResult))
@@ -190,9 +213,10 @@ class Worker:
                 raise
             # If this transaction did not write the claim, an earlier attempt whose reply was lost may have done so.
             if any(item.key == claim.key and item.value == claim.value for item in items):
-                claim.returned_count = 0 if returned is None else returned.version
-                claim.last_error = "" if candidate.delayed is None else candidate.delayed.text
-                return ClaimedJob(claim, items)
+                job, claimed, tries = items
+                returned_count = 0 if returned is None else returned.version
+                last_error = "" if candidate.delayed is None else candidate.delayed.text
+                return ClaimedJob(claim, TakenJob(claim.job, job.value, tries.version, returned_count, claimed.create_revision, last_error))
             claim.forget()
             if entry is not None:
                 self._stale_entry = entry.key

@@ -9,6 +9,7 @@ from quorate.cluster.kv_api import codes
 from quorate.protocols.shared.sessions import COMMAND_OFFSET
 
 LEASE = 5
+JOB = b"n" * 33
 ODD_VALUES = (
     *(None, True, False, 0, 1, -1, 1.0, 0.5, float("nan"), float("inf"), 2**31, 2**62, 2**63 - 1, 2**64 - 1, -(2**63)),
     *("", "text", b"", b"bytes", [], [1], [[b"a"]], [[], []], {}, {"a": 1}, ExtType(1, b"a"), ExtType(16, b"a"), Timestamp(1)),
@@ -85,6 +86,8 @@ def operation(rng: Random) -> list[object]:
         *([codes.COMPACT, 1], [codes.COMPACT, rng.randrange(9), True], [codes.LIMIT_HISTORY, 1000, 100_000], [codes.EMPTY_REVISION]),
         [codes.PREPARE, "branch", began := rng.randrange(1, 9), [[b"x", 0]], [[b"y", b"z", 0, 0]], [[b"p", b"value", 0]]],
         [codes.FINISH, "branch", began, rng.random() < 0.5],
+        [codes.TXN, [], [[codes.PUT, b"Q" + rng.choice([b"job/", b"free/", b"future/0/", b"held/"]) + JOB, b"value"]], []],
+        [codes.EXCHANGE_JOBS, b"Q", [[JOB, b"value"]], 2, LEASE, b"value", 9, 2**40, rng.random() < 0.2, b"q1"],
         *([codes.LEASE, LEASE, True], [codes.LEASES, 0], [codes.PREPARED, ""], [codes.STATS]),
     ]
     return rng.choice(operations)

@@ -10,6 +10,7 @@ from quorate.cluster.kv_api import codes, commands, decoding
 from quorate.cluster.kv_api.codes import BAD_REQUEST, refusal
 from quorate.cluster.kv_api.commands import Operation, Relation, Target, encode, prefix, single
 from quorate.cluster.kv_api.decoding import decode_put, error_of
+from quorate.cluster.kv_api.queues import Demand, exchange_jobs
 from quorate.cluster.kv_api.results import (
     CompactResult,
     DeleteResult,
@@ -47,6 +48,7 @@ FROZEN: list[tuple[Operation, str]] = [
     (commands.lease_expire(7, 5, 2), "9408070502"),
     (commands.compact(9), "920909"),
     (commands.limit_history(9, 8), "93170908"),
+    (exchange_jobs(b"q", [(b"j", b"v")], Demand(1, 2, b"w", 3, 4)), "9a19c401719192c4016ac401760102c401770304c2c400"),
     (commands.get(b"k"), "9210c4016b"),
     (commands.get(b"k", revision=4), "9310c4016b04"),
     (commands.range(b"a", b"", limit=2, keys_only=True, descending=True), "9611c40161c400020005"),

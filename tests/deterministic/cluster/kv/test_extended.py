@@ -11,11 +11,13 @@ from quorate import txn
 from quorate.cluster.kv import decoder, selection, views
 from quorate.cluster.kv.costs import is_coordination
 from quorate.cluster.kv.keyvalue import KeyValueMachine
+from quorate.cluster.kv.named_leases import leases_in
 from quorate.cluster.kv.permissions import required_permissions
 from quorate.cluster.kv_api import codes, commands, limits
 from quorate.cluster.kv_api.commands import Operation, encode
 from quorate.cluster.kv_api.decoding import decode_range, decode_transaction, error_of
 from quorate.cluster.kv_api.limits import SCANNED_KEYS_MAX, SORTED_BYTES_PER_KEY, TXN_DEPTH_MAX, TXN_OPERATIONS_MAX, VALUE_BYTES_MAX
+from quorate.cluster.kv_api.queues import Demand, exchange_jobs
 from quorate.cluster.kv_api.results import KeyLocked, TxnResult
 from quorate.cluster.replica.group_machine import UnknownCommands
 from quorate.cluster.wire.dispatch import CLIENT_FRAME_MAX
@@ -233,6 +235,13 @@ def test_every_comparison_and_operation_at_every_level_needs_its_permission() ->
     assert expected | {reading} == permissions(txn.nested(when=[txn.exists("c")], otherwise=[inner]))
     assert {reading} == permissions(OLDEST)
     assert {Permission(Verb.READ, "g", None)} == permissions(nested(2))
+
+
+def test_an_exchange_of_jobs_needs_rights_on_the_whole_queue_and_on_the_key_of_its_turn() -> None:
+    needed = permissions(exchange_jobs(b"q/", [], Demand(turn=b"t")))
+
+    assert {Permission(verb, "g", b"q/", b"q0") for verb in (Verb.READ, Verb.WRITE)} | {Permission.of_key(Verb.WRITE, "g", b"t")} <= needed
+    assert [7] == leases_in(encode(exchange_jobs(b"q/", [], Demand(1, 7))))
 
 
 def test_a_malformed_part_needs_rights_on_the_whole_group_and_hides_no_other_permission() -> None:

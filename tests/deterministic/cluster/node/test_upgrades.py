@@ -4,6 +4,8 @@ import asyncio
 
 import pytest
 
+from quorate import Queue
+from quorate.cluster.kv_api.codes import EXCHANGE_JOBS
 from quorate.cluster.kv_api.commands import encode, lease_grant_to
 from quorate.cluster.kv_api.decoding import decode_lease_grant
 from quorate.cluster.kv_api.limits import VALUE_BYTES_MAX
@@ -11,6 +13,8 @@ from quorate.cluster.replica.group_machine import VERSION, version_mark
 from quorate.cluster.replicated_log import COMMANDS_VERSION, DEFAULT_GROUP, FIRST_COMMANDS_VERSION, FIRST_OWN_GROUPS
 from quorate.cluster.wire.batches import BATCH
 from quorate.errors import ChangeRefused, TooLarge, Unavailable
+from quorate.primitives.coordination.queue.exchange import REFUSED_MS
+from quorate.protocols.shared.sessions import COMMAND_OFFSET
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
 from quorate.testkit.node_simulator.settings import CONSENSUS, RunSettings
@@ -28,6 +32,7 @@ from tests.deterministic.cluster.node.steps import (
     unfinished_cluster,
     versions,
 )
+from tests.support.primitives.jobs import take_all
 
 RELEASED_VERSIONS = {
     1: {DEFAULT_GROUP: 1},
@@ -108,6 +113,24 @@ def test_a_cluster_of_version_3_has_batches_and_large_values_before_the_finish()
         do(cluster, write())
 
         assert 1 == sum(data[0] == BATCH for data in logged(cluster, DEFAULT_GROUP))
+
+
+def test_a_queue_works_before_the_finish_and_exchanges_its_jobs_in_batches_afterwards() -> None:
+    def exchange_count() -> int:
+        return sum(data[COMMAND_OFFSET:].startswith(bytes((0x9A, EXCHANGE_JOBS))) for data in logged(cluster, DEFAULT_GROUP))
+
+    with unfinished_cluster(RunSettings(nodes=1, timeout_ms=20_000), 6) as cluster:
+        client, _ = cluster.client("c1")
+        queue = Queue("mail", on=client)
+        do(cluster, queue.put("before"))
+        assert [(b"before", 1)] == do(cluster, take_all(queue))
+        assert 0 == exchange_count()
+
+        do(cluster, client.call("finish_upgrade"))
+        cluster.run_for(REFUSED_MS * SECOND // 1000)
+        do(cluster, queue.put("after"))
+        assert [(b"after", 1)] == do(cluster, take_all(queue))
+        assert 2 == exchange_count()
 
 
 def test_the_writes_of_a_connected_client_are_batched_only_after_an_upgrade_from_version_2() -> None:

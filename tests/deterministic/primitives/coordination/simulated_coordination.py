@@ -7,10 +7,12 @@ from contextlib import contextmanager, suppress
 from random import Random
 from unittest.mock import patch
 
-from quorate import Barrier, BarrierBroken, Client, Counter, DeadLetter, Job, JobLost, Queue, QuorateError, Uncertain
+from quorate import BadRequest, Barrier, BarrierBroken, Client, Counter, DeadLetter, Job, JobLost, Queue, QuorateError, Uncertain
 from quorate.cluster.kv_api.commands import Comparison, Operation as Write
+from quorate.cluster.kv_api.queues import Exchanged
 from quorate.cluster.kv_api.results import TxnResult
 from quorate.primitives.backends.keys.backend import KeyBackend
+from quorate.primitives.backends.keys.store import ClientStore
 from quorate.testkit.checkers.checks import check
 from quorate.testkit.checkers.histories.history import History, Operation, Outcome
 from quorate.testkit.checkers.histories.recorder import RecordedProcess, Recorder
@@ -32,18 +34,37 @@ Holds = Callable[[Comparison], bool]
 
 
 class LossyClient:
-    """A client that loses a share of the replies to its transactions, and sends only the conditions that `keeps` accepts."""
+    """A client that loses a share of the replies to its writes, and sends only the conditions that `keeps` accepts.
 
-    def __init__(self, client: Client, keeps: Holds, lost_share: float) -> None:
+    Unless it `exchanges_jobs`, its workers claim and complete jobs with transactions, as those of 0.6.0 do.
+    """
+
+    def __init__(self, client: Client, keeps: Holds, lost_share: float, *, exchanges_jobs: bool) -> None:
         self._lost_share = lost_share
         self._client = client
         self._keeps = keeps
+        self._exchanges_jobs = exchanges_jobs
 
     def __getattr__(self, name: str) -> object:
         return getattr(self._client, name)
 
     async def transaction(self, comparisons: list[Comparison], then: list[Write], otherwise: list[Write] | None = None) -> TxnResult:
-        result = await self._client.transaction([each for each in comparisons if self._keeps(each)], then, otherwise)
+        return await self._unless_lost(await self._client.transaction([each for each in comparisons if self._keeps(each)], then, otherwise))
+
+    async def exchange_jobs(self, command: Write) -> Exchanged:
+        if not self._exchanges_jobs:
+            raise BadRequest("this node does not support the command")
+        if self._client.rng.random() < self._lost_share:
+            self._client.background.start(self._send_late(command))
+            raise Uncertain("the request is delayed")
+        return await self._unless_lost(await ClientStore(self._client).exchange_jobs(command))
+
+    async def _send_late(self, command: Write) -> None:
+        await asyncio.sleep(self._client.rng.choice((0, 0.5)))
+        with suppress(QuorateError):
+            await ClientStore(self._client).exchange_jobs(command)
+
+    async def _unless_lost[T](self, result: T) -> T:
         if self._client.rng.random() < self._lost_share:
             await asyncio.sleep(self._client.rng.choice((0, 0.5)))
             raise Uncertain("the reply was lost")
@@ -60,11 +81,13 @@ class World(FailingProcesses):
     def __init__(self, cluster: SimulatedCluster, seed: int, keeps: Holds | None, processes: int) -> None:
         self.keeps = keeps
         self.wrong: list[str] = []
-        self.done_count = 0
+        self.done_count = self._backend_count = 0
         super().__init__(cluster, Random(f"{seed}/coordination"), processes)
 
     def backend(self, client: Client) -> KeyBackend:
-        return KeyBackend(LossyClient(client, self.keeps or (lambda comparison: True), self.lost_share))  # type: ignore[arg-type]
+        self._backend_count += 1
+        exchanges_jobs = self.keeps is None and self._backend_count % 4 != 0
+        return KeyBackend(LossyClient(client, self.keeps or (lambda comparison: True), self.lost_share, exchanges_jobs=exchanges_jobs))
 
     @contextmanager
     def recorded(self, process: RecordedProcess) -> Iterator[None]:
@@ -92,7 +115,8 @@ class QueueWorld(World):
     def begin(self, client: Client, process: Process) -> None:
         queue = Queue("x", on=self.backend(client), ttl=TTL_S, maxsize=SIZE_MAX)
         process.spawn(self.produce(queue, process.name))
-        process.spawn(self.work(queue, process))
+        for _ in range(self.rng.choice((1, 1, 3))):
+            process.spawn(self.work(queue, process))
 
     async def produce(self, queue: Queue, name: str) -> None:
         writer = self.history.client()
@@ -218,7 +242,7 @@ class RetryWorld(World):
 
     def begin(self, client: Client, process: Process) -> None:
         queue = Queue("x", on=self.backend(client), ttl=TTL_S, maxsize=SIZE_MAX, max_attempts=ATTEMPTS_MAX, backoff=0.1)
-        for work in (self.produce(queue, process.name), self.work(queue, process), self.revive(queue)):
+        for work in (self.produce(queue, process.name), self.work(queue, process), self.work(queue, process), self.revive(queue)):
             process.spawn(work)
 
     async def produce(self, queue: Queue, name: str) -> None:

@@ -5,7 +5,7 @@ from collections.abc import Callable
 import pytest
 
 from quorate.cluster.kv_api.commands import Relation, Target
-from quorate.primitives.coordination.queue import CLAIM
+from quorate.cluster.kv_api.queues import CLAIM
 from quorate.testkit.checkers.verdict import Validity
 from tests.deterministic.primitives.coordination.simulated_coordination import (
     Holds,
@@ -59,7 +59,7 @@ def test_each_job_is_completed_once_under_many_faults(seed: int) -> None:
 
 
 def test_each_job_is_done_once_or_becomes_a_dead_letter() -> None:
-    world = run_retries(1, faults=5)
+    world = run_retries(1, faults=8)
 
     assert world.done_count > 10
     assert world.revivals

@@ -128,9 +128,9 @@ async def test_a_full_queue_makes_its_writers_wait(memory: InMemoryBackend, cloc
 
     assert [True, False] == [task.done() for task in waiting]
     assert 2 == await queue.size()
-    assert [b"2", b"4"] == [value for value, _ in await take_all(queue)]
+    taken = await take_all(queue)
     await asyncio.gather(*waiting)
-    assert [(b"5", 1)] == await take_all(queue)
+    assert [(b"2", 1), (b"4", 1), (b"5", 1)] == taken + await take_all(queue)
 
 
 async def test_a_job_id_is_deduplicated_even_after_completion(memory: InMemoryBackend) -> None:

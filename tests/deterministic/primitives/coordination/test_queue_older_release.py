@@ -12,7 +12,8 @@ import pytest
 
 from quorate import InMemoryBackend, ManualClock, Queue
 from quorate.cluster.kv_api.commands import put
-from quorate.primitives.coordination.queue import CLAIM, SEGMENT
+from quorate.cluster.kv_api.queues import CLAIM
+from quorate.primitives.coordination.queue import SEGMENT
 from tests.support.clocks import spin
 from tests.support.primitives.jobs import fail, take_all
 
