@@ -13,10 +13,11 @@ import socket
 import sys
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack
 from functools import lru_cache
 from types import FrameType
 
-from quorate import Lock
+from quorate import Lock, Queue
 from quorate.cluster.config.settings import TimingConfig
 from quorate.cluster.kv import decoder, lock_operations
 from quorate.cluster.storage.verification import TailGuard
@@ -24,7 +25,7 @@ from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator import host, loop
 from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
 from quorate.testkit.node_simulator.settings import RunSettings
-from quorate.transactions import Coordinator
+from quorate.transactions import Coordinator, SagaContext
 
 Operation = Callable[[int], Awaitable[object]]
 """One operation of a load. Its argument is the number of the task that runs it."""
@@ -96,12 +97,31 @@ def count_loads(cluster: SimulatedCluster) -> dict[str, dict[str, float]]:
         async with coordinator.begin():
             await step()
 
+    @coordinator.saga("steps", version=1)
+    async def steps(saga: SagaContext) -> None:
+        for _ in range(5):
+            await step()
+
+    async def durable_saga(task: int) -> None:
+        await (await steps.start(ids.randbytes(8).hex())).result()
+
+    queue = Queue("jobs", on=client)
+
+    async def job(task: int) -> None:
+        async with await queue.get():
+            pass
+
     async def lock(task: int) -> None:
         async with Lock(f"lock/{task}", on=client):
             pass
 
     async def put(task: int) -> None:
         await client.put(f"key/{task}", b"v" * 100)
+
+    async def serve_sagas() -> None:
+        await serving.enter_async_context(coordinator.run_sagas())
+
+    serving = AsyncExitStack()
 
     def cost(operation: Operation, *, repeat_count: int, task_count: int = 1) -> dict[str, float]:
         cluster.run(process.spawn(repeat(operation, task_count, WARM_UP_COUNT)))
@@ -116,8 +136,12 @@ def count_loads(cluster: SimulatedCluster) -> dict[str, dict[str, float]]:
         "lock": cost(lock, repeat_count=20),
         "lock, 64 in flight": cost(lock, repeat_count=3, task_count=64),
     }
+    cluster.run(process.spawn(repeat(lambda task: queue.put(b"v" * 100), 32, 6)))
+    costs |= {"job": cost(job, repeat_count=10), "job, 16 workers": cost(job, repeat_count=4, task_count=16)}
     cluster.run(process.spawn(coordinator.__aenter__()))  # Only now, so that its background work is no part of the other loads.
-    return costs | {"saga": cost(saga, repeat_count=15)}
+    costs["saga"] = cost(saga, repeat_count=15)
+    cluster.run(process.spawn(serve_sagas()))
+    return costs | {"durable saga of 5 steps": cost(durable_saga, repeat_count=3)}
 
 
 def main() -> None:

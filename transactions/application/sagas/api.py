@@ -105,6 +105,8 @@ class SagaContext:
     async def sleep(self, seconds: float) -> None:
         """Suspends the run. It holds no task, thread or connection, and time passes even while nothing is running.
 
+        A sleep of at most 0.1 s stays in its worker instead, unless other runs are waiting for one.
+
         Args:
             seconds: The duration, which is at most 366 days. A negative one counts as 0. Only the first execution's value counts.
         """

@@ -62,8 +62,6 @@ class Attempt(ABC):
     """The next attempt at the journal's current step."""
 
     _retries = durable_policy({})
-    _is_result_stored = False
-    """True if a crash cannot lose the result, which can then share the log entry of the next step."""
     _joined_count = 0
 
     def __init__(self, host: ActionHost, journal: Journal, step: Step) -> None:
@@ -93,7 +91,8 @@ class Attempt(ABC):
             step = self._give_up(step.error if step.error and not journal.run.lost_count else "its last attempt was interrupted")
         else:
             await journal.write(journal.event(step.kind, step.name, step.arguments))
-            journal.attempted, earlier_count = step, cancellation_count()
+            journal.attempted, journal.attempted_index = step, journal.index
+            earlier_count = cancellation_count()
             try:
                 step = step._replace(state=StepState.DONE, value=await self._call())
             except BaseException as error:
@@ -103,7 +102,9 @@ class Attempt(ABC):
                 step = self._on_failed(error, failure)
             else:
                 journal.queue(journal.event(EventKind.RETURNED, str(self._joined_count or ""), step.value))
-        if not self._is_result_stored or step.state != StepState.DONE:
+        if step.state == StepState.DONE:
+            journal.write_soon()
+        else:
             await journal.write()
         return step
 
@@ -264,7 +265,6 @@ class CompensationAttempt(ActionAttempt):
 
 class DatabaseAttempt(ActionAttempt):
     _action: TccAction[..., Any]
-    _is_result_stored = True
 
     async def _call(self) -> bytes:
         action, (args, kwargs) = self._action, decode(self._step.arguments)

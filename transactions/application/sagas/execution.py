@@ -44,6 +44,10 @@ from quorate.transactions.model.sagas.values import decode, encode, is_equal
 
 UNREACHABLE_DELAY_S = 5.0
 """How long a run waits if its worker cannot reach the database of the next action, or of an outbox."""
+SHORT_SLEEP_S = 0.1
+"""The longest sleep during which a run keeps a slot that no other run needs. A suspension takes three more log entries and a replay, which
+would dominate a loop that paces its steps.
+"""
 CANNOT_JOIN = (
     "a durable saga cannot contain `begin()`, sessions, keys, messages, writes outside actions, or calls of joined services outside steps; "
     'use an action of a database with mode="local", or do this work in a step inside `with detached():`'
@@ -68,7 +72,15 @@ def _read(step: Step) -> tuple[Any, Exception | None]:
 class Execution(ActionHost):
     """One epoch of a run in this process. It is the host of the function and of its steps."""
 
-    def __init__(self, log: SagaLog, participants: Participants, run: Run, abandon: Abandon, outboxes: Collection[RelaySignals]) -> None:
+    def __init__(
+        self,
+        log: SagaLog,
+        participants: Participants,
+        run: Run,
+        abandon: Abandon,
+        outboxes: Collection[RelaySignals],
+        is_slot_wanted: Callable[[], bool],
+    ) -> None:
         super().__init__(LifeCycle(log.log, run.gid), participants)
         self.run = run
         self.is_leaving = False
@@ -77,6 +89,7 @@ class Execution(ActionHost):
         """True inside `saga.attempt`."""
         self._abandon = abandon
         self._outboxes = outboxes
+        self._is_slot_wanted = is_slot_wanted
         self._journal = Journal(log, run)
         self.life.scopes.hold(run.gid)
         self.life.become(Status.ACTIVE)
@@ -98,7 +111,8 @@ class Execution(ActionHost):
                 self.life.scopes.release()
                 if journal.unreported is not None:
                     self.participants.watch_steps(self.life.log, self.life.gid, [journal.unreported])
-                    self.participants.late_steps.also_check(run.gid, journal.unreported.id, partial(self._is_given_up, journal.index))
+                    is_given_up = partial(self._is_given_up, journal.attempted_index)
+                    self.participants.late_steps.also_check(run.gid, journal.unreported.id, is_given_up)
 
     async def _is_given_up(self, step_index: int) -> bool:
         with suppress(UnknownRun):
@@ -268,6 +282,10 @@ class Execution(ActionHost):
             raise BadRequest(
                 f"waiting for {delay_s:.10g} s exceeds the saga's timeout of {self.run.timeout_ms / 1000:.10g} s; commit before it"
             )
+        if kind == StepKind.SLEEP and delay_s <= SHORT_SLEEP_S and self._journal.log.is_strict and not self._is_slot_wanted():
+            await asyncio.sleep(delay_s)
+            await self._journal.add_sleep(delay_s)
+            return Step(kind, name, 0, state=StepState.DONE)
         raise self._journal.stop(EventKind(kind), name, delay_s=delay_s)
 
     async def _confirm_timeout(self, names: str) -> None:

@@ -2,15 +2,19 @@
 
 Invariant: once `stop` has been called, the function can do nothing more, whatever it catches. The reason for the first stop is logged after
 the function has unwound, so its cleanup code never overlaps with the next worker.
+
+A step's result shares the log entry of the next operation. The function sees the result earlier, but can have no effect before that entry.
 """
 
 import asyncio
+from contextlib import suppress
 from itertools import count
 from random import Random
 
 from quorate.backoff import Backoff
 from quorate.errors import BadRequest, Overloaded, QuorateError
 from quorate.logs import application_logger
+from quorate.tasks import cancel_all
 from quorate.text import storable
 from quorate.transactions.model.encoding import Done, Record, Request
 from quorate.transactions.model.errors import error_text
@@ -25,6 +29,8 @@ WRITE_BACKOFF_S = Backoff(0.1, 5.0)
 """The backoff while the cluster is unavailable. A worker keeps its results until they can be logged."""
 SPACE_BACKOFF_S = Backoff(1.0, 60.0, jitter=0.5)
 """The backoff of a run that waits for storage space, which it does without a worker."""
+RESULT_DELAY_S = 0.05
+"""How long a result waits for the next operation. A slow function must not prolong the time in which a crash repeats a finished step."""
 POSTPONABLE = EventKind.ACTION, EventKind.RECORD, EventKind.CHILDREN, EventKind.FINISH, EventKind.RESTART
 """The events that a replay produces again, so that nothing is lost if they are refused."""
 ACTIONS = StepKind.ACTION, StepKind.COMPENSATE
@@ -48,8 +54,11 @@ class Journal:
         """The branch of an external step that has begun here, until the coordinator has accepted a later command."""
         self.attempted: Step | None = None
         """The step of the last attempt."""
+        self.attempted_index = -1
         self._queued: list[Event] = []
         self._sequence = 0
+        self._result_timer: asyncio.TimerHandle | None = None
+        self._result_write: asyncio.Task[None] | None = None
 
     def next_step(self, kind: StepKind, *names: str) -> Step | None:
         """Moves to the next position and returns its step, if it has one. Raises BadRequest unless the step has one of the names."""
@@ -78,8 +87,35 @@ class Journal:
         """Adds the end of an attempt to the next command."""
         self._queued.append(event)
 
+    async def add_sleep(self, slept_s: float) -> None:
+        """Adds a sleep that is over to the next command. If a crash loses it, the run only sleeps again."""
+        event = self.event(EventKind.SLEPT, delay_s=slept_s)
+        if any(each.kind == EventKind.SLEPT for each in self._queued):
+            await self.write(event)
+        else:
+            self.queue(event)
+
+    def write_soon(self) -> None:
+        """Logs the queued events by themselves, unless another command takes them along soon."""
+        self._result_timer = asyncio.get_running_loop().call_later(RESULT_DELAY_S, self._on_result_due)
+
+    def _on_result_due(self) -> None:
+        async def write() -> None:
+            with suppress(QuorateError):  # The events stay queued, and the next command has the same outcome.
+                await self._send((), is_patient=False)
+
+        self._result_write = asyncio.create_task(write())
+
+    async def _end_result_write(self) -> None:
+        if self._result_timer is not None:
+            self._result_timer.cancel()
+        if (task := self._result_write) is not None:
+            self._result_write = None
+            await cancel_all(task)  # The log ignores an event that it already has.
+
     async def write(self, *events: Event) -> None:
         """Logs the queued events and these. Raises Suspended unless the function may continue."""
+        await self._end_result_write()
         try:
             is_held = await self._send(events, is_patient=True)
         except Overloaded as error:
@@ -105,16 +141,19 @@ class Journal:
 
     async def close(self, *, is_patient: bool) -> None:
         """Logs the last event. If the coordinator rejects it, the run is stuck instead."""
+        await self._end_result_write()
         if self.last_event is not None:
             try:
                 await self._send((self.last_event,), is_patient=is_patient)
             except (BadRequest, Overloaded) as error:
+                self._queued = [each for each in self._queued if each.kind != EventKind.SLEPT]  # The journal may have no room for it.
                 self.last_event = self._postponement(error) if isinstance(error, Overloaded) else self.event(EventKind.HALT, error.message)
                 await self._send((self.last_event,), is_patient=is_patient)
 
     async def _send(self, events: tuple[Event, ...], *, is_patient: bool) -> bool:
         """Returns True if this worker still holds the run. With `is_patient`, only a rejection or a cancellation ends the attempts."""
         self._sequence += 1
+        sent_count = len(self._queued)
         command = AdvanceRun(self.run.gid, self.run.worker, self.run.epoch, self._sequence, (*self._queued, *events))
         result = await self._write(command, is_patient=is_patient, is_postponable=bool(events) and events[-1].kind in POSTPONABLE)
         if isinstance(result, Full):
@@ -122,7 +161,7 @@ class Journal:
         if not isinstance(result, Accepted):
             await self._report_result(is_patient=is_patient)
             return False
-        self._queued, self.unreported = [], None
+        self._queued, self.unreported = self._queued[sent_count:], None
         return result.is_running
 
     async def _report_result(self, *, is_patient: bool) -> None:

@@ -163,7 +163,8 @@ class SagaWorker:
 
     async def _execute(self, run: Run) -> None:
         slot = self._slots[run.gid]
-        execution = slot.execution = Execution(self._log, self._participants, run, partial(self._abandon, run.gid, slot), self._outboxes)
+        abandon = partial(self._abandon, run.gid, slot)
+        execution = slot.execution = Execution(self._log, self._participants, run, abandon, self._outboxes, lambda: self._has_backlog)
         execution.is_leaving = not self._concurrency
         await execution.execute(self._sagas[run.saga].function)
 

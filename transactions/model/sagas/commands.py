@@ -45,6 +45,8 @@ class EventKind(IntEnum):
     """The run ends. The event's data is the `StartRun` of its successor."""
     CHILDREN = 17
     """The event's data is a `Family`, followed by a `ChildStart` for each child. It needs `STRICT_VERSION`."""
+    SLEPT = 19
+    """The worker has kept the run during a short sleep, which is now over. It needs `STRICT_VERSION`."""
 
 
 ATTEMPT_ENDS = (EventKind.RETURNED, EventKind.REFUSED, EventKind.FAILED)

@@ -49,7 +49,7 @@ RUNS_MAX = 50_000
 EVICTED_MAX = 1_000
 """The maximum number of ended runs that one `WakeRuns` evicts, which takes a few milliseconds."""
 EVENTS_MAX = 4
-"""The maximum number of events in one command. A worker sends at most the end of one step and what follows it."""
+"""The maximum number of events in one command. A worker sends at most the end of one step, a short sleep and what follows them."""
 FENCED = Denied("this worker does not hold the run")
 ID_IS_USED = Denied("it has already received a signal with this ID and another value; repeat that value, or give a new signal its own ID")
 

@@ -59,7 +59,7 @@ DIVERGED = (
 DEPTH_MAX = 100
 """The maximum nesting of children, so that an endless recursion does not use up the cluster's runs."""
 
-SURVIVALS = {EventKind.FAILED, EventKind.COMMIT, EventKind.CHILDREN, *TIMED}
+SURVIVALS = {EventKind.FAILED, EventKind.COMMIT, EventKind.CHILDREN, EventKind.SLEPT, *TIMED}
 """The events besides a completed attempt which show that the run does not kill its worker."""
 
 _read_family, _read_child = row_reader(Family), row_reader(ChildStart)
@@ -144,6 +144,10 @@ def _after_event(run: Run, event: Event, now_ms: int, *, has_workflows: bool, is
                 raise Refusal(f"the run has already waited for the signal {name!r}; to wait repeatedly, use `saga.receive` each time")
             run = _with_step(run, event, Step(event.kind, event.text, now_ms), is_strict=is_strict)
             return _after_signals(become(run, WAITING, now_ms, due_ms=now_ms + event.delay_ms), now_ms)
+        case EventKind.SLEPT if event.step_index < len(run.steps):
+            return run  # See `_after_attempt`.
+        case EventKind.SLEPT:
+            return _with_step(run, event, Step(StepKind.SLEEP, "", now_ms - event.delay_ms, state=StepState.DONE), is_strict=is_strict)
         case EventKind.COMMIT:
             step = Step(event.kind, event.text if has_workflows else "", now_ms, state=StepState.DONE)
             run = _with_step(run, event, step, is_strict=is_strict)._replace(decision=COMMITTED)

@@ -55,6 +55,8 @@ NAMES = ("paid", "cancelled")
 STEP_SECONDS = {0: 30, 0.3: 20, 7: 8, 33: 1}
 """The slow steps outlast the heartbeat timeout, and the time that a revoked step is given."""
 TIMER_SECONDS = {0: 1, 0.5: 4, 3: 3, 18: 1}
+SLEEP_SECONDS = {0: 1, 0.08: 2, 0.5: 2, 3: 3, 18: 1}
+"""A run keeps its worker during the first two."""
 FAULTS = dict.fromkeys(FaultKind, 3) | {FaultKind.KILL_CLUSTER: 1, FaultKind.DISCONNECT_DATABASE: 1}
 FAULT_DELAYS_S = {0: 8, 0.0003: 1, 0.0007: 2, 0.2: 1, 2: 1, 6: 1}
 """The short delays end while an entry is being replicated, and the long ones during a timer or the recovery from another fault."""
@@ -127,7 +129,9 @@ class _Generator:
             return Operation(id, kind, seconds, endings, is_caught, is_attempted=is_attempted)
         if kind is Kind.RECEIVE:
             return Operation(id, kind, pick(rng, TIMER_SECONDS), (), is_caught, names=tuple(rng.sample(NAMES, rng.randint(1, 2))))
-        return Operation(id, kind, pick(rng, TIMER_SECONDS), (), is_caught) if kind in (Kind.SLEEP, Kind.WAIT) else Operation(id, kind)
+        if kind in (Kind.SLEEP, Kind.WAIT):
+            return Operation(id, kind, pick(rng, SLEEP_SECONDS if kind is Kind.SLEEP else TIMER_SECONDS), (), is_caught)
+        return Operation(id, kind)
 
     def _requests(self, operations: list[Operation]) -> Iterator[Request]:
         rng = self._rng
