@@ -102,7 +102,7 @@ class Attempt(ABC):
                 step = self._on_failed(error, failure)
             else:
                 journal.queue(journal.event(EventKind.RETURNED, str(self._joined_count or ""), step.value))
-        if step.state == StepState.DONE:
+        if step.state == StepState.DONE and not step.attempt_count:  # The log can reject the result of a repeat.
             journal.write_soon()
         else:
             await journal.write()

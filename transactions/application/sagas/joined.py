@@ -131,7 +131,7 @@ class StepHost(ActionHost):
 
 
 class JoinedStep(JoinedTransaction):
-    """This process's share of a run. Its work is committed at once, so the vote only tells the step whether to go on."""
+    """This process's share of a run. Its work is committed at once, so the vote only tells the step whether to continue."""
 
     _host: StepHost
 

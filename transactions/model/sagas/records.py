@@ -60,7 +60,7 @@ CHILDREN_MAX, CHILDREN_BYTES_MAX = 1_000, JOURNAL_BYTES_MAX // 2
 """The maximum number of runs that one step calls, and the maximum size of their arguments, and of their results."""
 GID_PERIOD_MS = 30 * 24 * 3_600_000
 """How much older than its run the time in a child's gid can be. It is well below the age at which databases delete rows."""
-CHILD_KEY = re.compile(r"[^/]*/[^/]*/([0-9a-f]{32})\.\d+\.\d+")
+CHILD_KEY = re.compile(r"[^/]*/[^/]*/([0-9a-f]{32})\.([0-9]{1,4})\.([0-9]{1,4})")
 """A child's ID is its parent's gid, the number of the step, and its own number."""
 STEM_LENGTH_MAX = BRANCH_LENGTH_MAX - len(f".{STEPS_MAX}")
 
@@ -261,8 +261,9 @@ class Run(NamedTuple):
 
     @property
     def parent_gid(self) -> str:
-        """Unlike `parent`, this is known to clients, because it begins the ID of a child."""
-        return match[1] if (match := CHILD_KEY.fullmatch(self.key)) else ""
+        """Unlike `parent`, this is known to clients, because it begins the ID of a child. The gid tells a child from a similar ID."""
+        match = CHILD_KEY.fullmatch(self.key)
+        return match[1] if match and self.gid.endswith(_child_suffix(match[1], int(match[2]) - 1, int(match[3]) - 1)) else ""
 
     def joined_count(self, step_index: int) -> int:
         return sum(each.step_index == step_index for each in self.joined)
@@ -280,7 +281,7 @@ class Run(NamedTuple):
         """Depends only on the journal, so that a child that is started again after a restore finds its rows in the databases."""
         time_ms = began_ms(self.gid)
         time_ms += max(0, self.steps[step_index].began_ms - time_ms) // GID_PERIOD_MS * GID_PERIOD_MS
-        return f"{time_ms:012x}{digest(self.gid, step_index, position)[:10].hex()}"
+        return f"{time_ms:012x}{_child_suffix(self.gid, step_index, position)}"
 
     @property
     def saga(self) -> str:
@@ -408,6 +409,10 @@ class Run(NamedTuple):
         fields += tuple(map(Step._make, steps)), tuple(map(Signal._make, signals)), *row[SHARED_FIELD_COUNT:]
         run = cls(*fields)
         return run._replace(joined=tuple(map(JoinedAction._make, run.joined))) if run.joined else run
+
+
+def _child_suffix(parent_gid: str, step_index: int, position: int) -> str:
+    return digest(parent_gid, step_index, position)[:10].hex()
 
 
 def family_name(gid: str, step_index: int) -> str:

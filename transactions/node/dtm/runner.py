@@ -142,7 +142,7 @@ class DtmRunner:
             self._running[gid] = self._node.start(self._advance(gid))
 
     async def _advance(self, gid: str) -> None:
-        """Makes the calls that are due and logs their results, and goes on for as long as that changes the transaction's state."""
+        """Makes the calls that are due and logs their results, and repeats this for as long as it changes the transaction's state."""
         try:
             state = None
             await self._callbacks.client.open()

@@ -198,3 +198,11 @@ async def test_a_database_that_was_never_reached_raises_the_alarm_until_the_run_
         await asyncio.sleep(wait_s)
         assert [count] == [each.failing_count for each in await shop.log.summaries()]
         vars(shop.coordinator._participants).pop("qualified_name", None)
+
+
+@with_worker
+async def test_a_run_whose_id_looks_like_that_of_a_child_has_no_parent(shop):
+    run = await shop.start(lambda _: shop.book(), f"{'0' * 32}.1.1")
+    await run.result()
+
+    assert not (await run.status()).parent

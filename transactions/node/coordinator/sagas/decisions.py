@@ -7,6 +7,8 @@ Invariants:
 - A key belongs to one run until that run's retention has expired, or until the run passes it to its successor.
 """
 
+from abc import abstractmethod
+
 from msgpack import unpackb
 
 from quorate.steps import Steps
@@ -211,9 +213,9 @@ class SagaDecisions(Decisions):
                 self.runs.evict(self.outcomes.clock.steady_ms, 2)
         return Accepted(run.state == RunState.RUNNING)
 
+    @abstractmethod
     def _call_children(self, now_ms: int, parent: Run, event: commands.Event) -> bool:
         """Starts the children of the parent's last step, or returns False if there is no room for them. See families.py."""
-        raise NotImplementedError
 
     def _successor(self, now_ms: int, run: Run, events: list[commands.Event]) -> Run:
         data = next(each.data for each in events if each.kind == EventKind.RESTART)

@@ -1,16 +1,19 @@
 """Judges a history by the documented guarantees of durable sagas. It reads neither a run's journal nor any other state of Quorate.
 
 The values that the function has seen determine one *path* through its program. Every effect and the outcome must agree with that path.
+A lost worker can take the result of its last step with it, although the function has seen that result, if no effect has followed.
 """
 
 from collections import defaultdict
 from collections.abc import Iterator
+from dataclasses import replace
 from enum import Enum
 from itertools import chain, combinations
 from math import inf
 from typing import NamedTuple
 
 from quorate.testkit.engine_simulator.world.clock import DRIFT_MAX_PPM
+from quorate.transactions.application.sagas.execution import SHORT_SLEEP_S
 from quorate.transactions.model.errors import Outcome
 from tests.support.transactions.programs.history import Violation
 from tests.support.transactions.programs.sagas.history import ERRORS, FAILED, REFUSED, SLACK_S, TIMED_OUT, Event, History, What
@@ -26,6 +29,7 @@ from tests.support.transactions.programs.sagas.syntax import (
     Operation,
     Program,
     Scenario,
+    walk,
 )
 
 DRIFT, ROUNDING_S = DRIFT_MAX_PPM / 1e6, 0.002
@@ -77,11 +81,44 @@ class Call(NamedTuple):
 
 
 def judge(scenario: Scenario, history: History) -> list[Violation]:
-    found = [each for program in scenario.programs for each in RunModel(scenario, program, history).violations()]
+    found = [each for program in scenario.programs for each in _judge_run(scenario, program, history)]
     owners = {(each.key, each.saga, each.id) for each in history.events if each.key}
     if len(owners) > len({key for key, _, _ in owners}):
         found.append(Violation(Rule.KEY, "two steps share a key", ""))
     return found + [Violation(Rule.LEFTOVER, each.partition(":")[0], each) for each in history.leftovers]
+
+
+def _judge_run(scenario: Scenario, program: Program, history: History) -> list[Violation]:
+    """Returns the violations of the reading that has the fewest. In each reading, other results have been lost."""
+    tails = list(_unlogged_tails(program, history))
+    readings = ({id(event) for tail in lost for event in tail} for size in range(len(tails) + 1) for lost in combinations(tails, size))
+    histories = (replace(history, events=[each for each in history.events if id(each) not in lost]) for lost in readings)
+    return min((RunModel(scenario, program, each).violations() for each in histories), key=len)
+
+
+def _unlogged_tails(program: Program, history: History) -> Iterator[list[Event]]:
+    """Yields what the function has observed from a fresh result until its worker was lost, if nothing shows that the log has the result."""
+    operations = {each.id: each for each in walk(program.body)}
+    tails: dict[str, list[Event]] = {}
+    fresh: dict[str, Event] = {}
+    ended: list[list[Event]] = []
+    for event in (each for each in history.events if each.saga == program.name):
+        process, operation = event.process, operations.get(event.id)
+        if event.what is What.BEGAN:
+            ended.append(tails.pop(process, []))
+            fresh.pop(process, None)
+        elif event.what is What.CALLED:
+            tails.pop(process, None)
+            fresh[process] = event
+        elif event.what is What.SAW and process in fresh and fresh[process].value == event.value and operation.kind not in DATABASE:
+            tails[process] = [fresh.pop(process), event]
+        elif event.what is What.SAW and not (operation.kind is Kind.SLEEP and operation.seconds <= SHORT_SLEEP_S):
+            tails.pop(process, None)
+        elif event.what in (What.REACHED, What.SAW) and process in tails:
+            tails[process].append(event)
+    for call, *tail in filter(None, (*ended, *tails.values())):
+        if call.process in history.losses(call.time_s, inf):
+            yield tail
 
 
 def _earliest_s(from_s: float, duration_s: float) -> float:
