@@ -3,6 +3,8 @@
 An attempt starts only in the first half of a message's lease, so that it ends before the lease expires. Messages with the same topic and
 key are published one at a time. If one of them fails, the messages queued behind it are returned to the table.
 
+The messages that were claimed together are deleted together, once the last of them has been tried or after `SETTLE_DELAY_S`.
+
 An outage is tracked for each topic, because it may be confined to that topic, as a missing permission or a full queue is. The relay probes
 a failing topic with only a few messages at a time, with backoff, and publishes the other topics as usual. The probes alternate between the
 oldest messages and those with the fewest attempts, because the failures may be confined to the oldest messages.
@@ -13,7 +15,7 @@ to them.
 
 import asyncio
 from collections import deque
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from random import Random
@@ -44,6 +46,11 @@ POLL_INTERVAL_S = 1.0
 """The polling interval. The relay must poll because other processes also send messages and because delayed messages become due."""
 STOP_TIMEOUT_S = 5.0
 """How long the relay waits at shutdown for the messages that are being published."""
+SETTLE_DELAY_S = 0.02
+"""The longest time for which a published message waits for the rest of its batch before it is deleted.
+
+A crash repeats the messages of this period, and a slow message delays the other keys of its batch by at most this much.
+"""
 BACKOFF_S_MIN = 0.1
 CLOCK_CHECK_INTERVAL_S = 5.0
 """The interval between searches for messages that were scheduled while the database's clock was ahead."""
@@ -111,6 +118,9 @@ class Relay:
         self._published: list[ClaimedMessage] = []
         self._returned: list[ReturnedMessage] = []
         self._has_results = asyncio.Event()
+        self._is_settle_due = asyncio.Event()
+        self._has_free_key = False
+        """True if a pending result is the last one of its key, so that settling lets later messages with that key be claimed."""
         self._has_settled = asyncio.Event()
         self.command_count = 0
         """The number of starts and signals that this relay has delivered."""
@@ -198,9 +208,8 @@ class Relay:
             count, self._settings.lease_s, choice=choice, topic=topic, excluded=excluded, only_sagas=only_sagas
         )
         self._in_flight += len(claimed)
-        batch = Batch(len(claimed))
-        for chain in _chains(claimed):
-            publishing.create_task(self._publish_in_order(chain, batch, begin_until))
+        if claimed:
+            publishing.create_task(self._publish_batch(claimed, begin_until))
         return len(claimed)
 
     async def _wait(self, *, is_more: bool) -> None:
@@ -213,7 +222,14 @@ class Relay:
 
     # Publish
 
-    async def _publish_in_order(self, chain: Iterable[ClaimedMessage], batch: Batch, begin_until: float) -> None:
+    async def _publish_batch(self, claimed: Collection[ClaimedMessage], begin_until: float) -> None:
+        batch = Batch(len(claimed))
+        async with asyncio.TaskGroup() as chains:
+            for chain in _chains(claimed):
+                chains.create_task(self._publish_in_order(chain, batch, begin_until))
+        self._is_settle_due.set()
+
+    async def _publish_in_order(self, chain: Sequence[ClaimedMessage], batch: Batch, begin_until: float) -> None:
         waiting = deque(chain)
         passed: list[ReturnedMessage] = []  # These failed messages become dead letters if a message behind them is published now.
         lookahead_count = 0
@@ -236,6 +252,7 @@ class Relay:
                     break
         finally:
             self._return(*passed, *(ReturnedMessage(each, is_tried=False) for each in waiting))
+            self._has_free_key |= chain[0].message.key is not None
 
     def _lookahead_count(self, failure: _Failure) -> int:
         """Returns how many of the messages queued behind a failed message should be tried. Trying them reveals whether the failure is
@@ -356,6 +373,8 @@ class Relay:
                 )
         self._returned.extend(returned)
         self._has_results.set()
+        if returned:  # The backoff begins when the result is recorded.
+            self._is_settle_due.set()
 
     # Settle
 
@@ -363,12 +382,15 @@ class Relay:
         failures = 0
         while True:
             await self._has_results.wait()
+            await wait_until_set(self._is_settle_due, SETTLE_DELAY_S)
             self._has_results.clear()
+            self._is_settle_due.clear()
             if await self._settle():
                 failures = 0
             else:
                 failures += 1
                 self._has_results.set()
+                self._is_settle_due.set()
                 await asyncio.sleep(self._settings.backoff_s(failures, self._rng))
 
     async def _settle(self) -> bool:
@@ -377,17 +399,19 @@ class Relay:
         self._published, self._returned = [], []
         if not published and not returned:
             return True
+        has_free_key, self._has_free_key = self._has_free_key, False
         try:
             await self._store.settle(published, returned)
         except BaseException as error:
             self._published[:0], self._returned[:0] = published, returned
+            self._has_free_key |= has_free_key
             if not isinstance(error, QuorateError):
                 raise
             self._warn("cannot mark outbox messages as published; they may be published again", error)
             return False
         self._in_flight -= len(published) + len(returned)
         self._has_settled.set()
-        if any(each.message.key is not None for each in published) or returned:
+        if has_free_key or returned:
             self.wake()  # Later messages with the same keys can now be published.
         for each in returned:
             if 0 < each.backoff_s < POLL_INTERVAL_S:
