@@ -3,7 +3,7 @@
 import pytest
 
 from quorate.errors import BadRequest
-from quorate.transactions.application.at.sql import marker
+from quorate.transactions.application.at.sql import MARKER, marker
 from quorate.transactions.application.at.syntax.analysis import analyze
 from quorate.transactions.application.at.syntax.statement import Kind, OnConflict
 
@@ -82,3 +82,29 @@ def test_the_quoting_modes_of_mariadb_are_understood() -> None:
 
 def test_a_string_function_named_like_a_statement_is_a_read() -> None:
     assert Kind.READ is analyze("SELECT (REPLACE(name, 'a', 'b')) FROM item", "mysql").statement.kind
+
+
+@pytest.mark.parametrize(
+    ("dialect", "style", "row"),
+    [
+        ("postgres", "numeric_dollar", "(${0}::NUMERIC(10, 2), {0}, ${1}::TIMESTAMP WITH TIME ZONE)"),
+        ("postgres", "pyformat", "(%(a{0})s::VARCHAR(20)[], NULL, %(b{1})s)"),
+        ("mysql", "format", "(%s, {0}, %s)"),
+        ("sqlite", "qmark", "(?, {0}, ?)"),
+    ],
+)
+def test_the_rows_of_a_long_values_list_are_analyzed_like_any_others(dialect: str, style: str, row: str) -> None:
+    def analyzed(separator: str) -> object:
+        rows = separator.join(row.format(2 * index + 1, 2 * index + 2) for index in range(12))
+        statement, keys = analyze(f"INSERT INTO item VALUES {rows} RETURNING {row.format(30, 31)}", dialect, style)
+        return "".join(statement.text.split()), [[value.strip() for value in each] for each in statement.values], keys
+
+    assert analyzed(",\n") == analyzed(", ")
+
+
+@pytest.mark.parametrize("form", ["'{}'", "1 /* {} */", "$$ {} $$", "1 -- {}\n"])
+def test_a_values_list_inside_a_string_or_a_comment_has_no_parameters(form: str) -> None:
+    text = f"UPDATE item SET note = {form.format(', '.join(['($1, 2)'] * 12))} WHERE id = 1"
+    statement, keys = analyze(text, "postgres", "numeric_dollar")
+
+    assert (text, (), None) == (statement.text, keys, MARKER.search(statement.text))

@@ -5,18 +5,25 @@ accept every expression that the database accepts. A fragment always keeps the a
 """
 
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import cache
 from typing import NamedTuple
 
 from sqlglot import Dialect, Tokenizer, TokenType
 from sqlglot.errors import SqlglotError
 
-from quorate.transactions.application.at.sql import marker
+from quorate.transactions.application.at.sql import MARKER, marker
 
 _FORMAT_PLACEHOLDER = re.compile(r"%(?:\(([^)]+)\))?[sbt]|%%")
 _NAME = re.compile(r"[^\W\d][\w$]*|\d+[^\W\d][\w$]*")
 _CLOSING = {"(": ")", "[": "]"}
+_TYPE = r"::\w+(?:\(\d+\))?(?: PRECISION| WITH(?:OUT)? TIME ZONE)?(?:\[\])?|::NUMERIC\(\d+, \d+\)"
+_CELL = rf"(?: ?{MARKER.pattern} ?|\$\d+|\?|\d+|NULL)(?:{_TYPE})?"
+_CELLS = re.compile(rf"(?P<cell>{_CELL})(?:, |(?P<end>\)))")
+_MORE_ROWS = re.compile(rf"(?<=\))(?:, \({_CELL}(?:, {_CELL})*+\)){{8,}}+")
+"""Matches the rows of a VALUES list after the first, as SQLAlchemy writes them."""
+_PLACEHOLDERS = {"numeric_dollar": re.compile(r"\$(\d+)"), "qmark": re.compile(r"\?()")}
+_STAND_IN = f"{marker(0)}_rows"
 
 ParameterKey = int | str
 """The index or name of a value among the parameters that the application passed."""
@@ -56,8 +63,9 @@ class Tokens(tuple[Token, ...]):
         The words of a phrase are separated by `+`, for example "FOR+UPDATE".
         """
         wanted = [phrase.split("+") for phrase in phrases]
-        for index in range(start, len(self)):
-            if self.word(index) == "FROM" and self.word(index - 1) == "DISTINCT":
+        first_words = {words[0] for words in wanted}
+        for index, token in enumerate(self[start:], start):
+            if token.word not in first_words or (token.word == "FROM" and self.word(index - 1) == "DISTINCT"):
                 continue
             if any(all(self.word(index + offset) == word for offset, word in enumerate(words)) for words in wanted):
                 return index
@@ -93,10 +101,13 @@ def tokenize(text: str, dialect: str, style: str = "", *, backslash_escapes: boo
 
     if style in ("format", "pyformat"):  # These drivers also substitute parameters inside quotes and comments.
         text = _FORMAT_PLACEHOLDER.sub(lambda found: "%" if found[0] == "%%" else f" {marked(found[1])} ", text)
+    tokens, more_rows = _flat_except_rows(text, dialect, backslash_escapes)
     flat: list[Token] = []
-    for token in _flat(text, dialect, backslash_escapes):
+    for token in tokens:
         previous = flat[-1] if flat and not token.gap else None
-        if style == "numeric_dollar" and previous is not None and previous.text == "$" and token.text.isdigit():
+        if more_rows and token.text == _STAND_IN:
+            flat += _rows(more_rows, style, marked)
+        elif style == "numeric_dollar" and previous is not None and previous.text == "$" and token.text.isdigit():
             flat[-1] = Token(previous.gap, marked(int(token.text) - 1), "")
         elif style == "qmark" and previous is not None and previous.text in (":", "@", "$") and token.name:
             flat[-1] = Token(previous.gap, marked(token.name), "")
@@ -105,6 +116,33 @@ def tokenize(text: str, dialect: str, style: str = "", *, backslash_escapes: boo
         else:
             flat.append(token)
     return _nested(iter(flat), "")[0], tuple(keys)
+
+
+def _flat_except_rows(text: str, dialect: str, backslash_escapes: bool) -> tuple[list[Token], str]:
+    """Returns the tokens, among which `_STAND_IN` replaces the simple rows of a long VALUES list, and the text of those rows.
+
+    sqlglot would take longer to tokenize the rows than the database takes to insert them.
+    """
+    if found := _MORE_ROWS.search(text):
+        tokens = list(_flat(f"{text[: found.start()]} {_STAND_IN} {text[found.end() :]}", dialect, backslash_escapes))
+        if any(token.text == _STAND_IN for token in tokens):  # Otherwise, the rows are inside a string or a comment.
+            return tokens, found[0]
+    return list(_flat(text, dialect, backslash_escapes)), ""
+
+
+def _rows(text: str, style: str, marked: Callable[[ParameterKey | None], str]) -> Iterator[Token]:
+    """Yields the commas and the rows of a text that `_MORE_ROWS` has matched. Each value is one token."""
+    if style in _PLACEHOLDERS:
+        text = _PLACEHOLDERS[style].sub(lambda found: marked(int(found[1]) - 1 if found[1] else None), text)
+    comma, inner = Token("", ",", ","), []
+    for found in _CELLS.finditer(text):
+        inner.append(Token(" ", found["cell"].strip(), ""))
+        if found["end"]:
+            yield comma
+            yield Token(" ", f"({''.join([each.gap + each.text for each in inner])[1:]})", "(", "", Tokens(inner))
+            inner.clear()
+        else:
+            inner.append(comma)
 
 
 @cache
@@ -149,7 +187,7 @@ def _nested(flat: Iterator[Token], closing: str) -> tuple[Tokens, str]:
     for token in flat:
         if closing and token.word == closing:
             return Tokens(found), "".join(each.gap + each.text for each in (*found, token))
-        if token.word in _CLOSING:
+        if token.word in _CLOSING and token.inner is None:
             inner, text = _nested(flat, _CLOSING[token.word])
             token = Token(token.gap, token.text + text, token.word, "", inner)
         found.append(token)
