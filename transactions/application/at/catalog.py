@@ -102,6 +102,8 @@ class Table:
     """True if a trigger might write other rows. It is consulted only if the dialect's `has_hidden_writes` is False."""
     is_partitioned: bool = False
     has_row_security: bool = False
+    checks_whole_insert: bool = False
+    """True if a trigger, a policy or a foreign key to the table itself can tell one INSERT of several rows from one INSERT for each."""
     settings: tuple[str, ...] = ()
     """The names of the custom settings that row-level security policies and triggers might read."""
     counter: Hashable = None

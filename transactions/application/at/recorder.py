@@ -7,29 +7,31 @@ undo record is known to be usable.
 import re
 from collections.abc import Mapping, Sequence
 from functools import partial
+from itertools import batched
 from typing import Any, NamedTuple
 
 from sqlalchemy.engine import Connection
 
 from quorate.errors import BadRequest, Refused, own_refusal
+from quorate.transactions.application.at.capturing.batches import Part, can_join, is_joined_by_driver, joined, parts
 from quorate.transactions.application.at.capturing.capture import CaptureContext, WrittenRows
 from quorate.transactions.application.at.capturing.inserts import insert
 from quorate.transactions.application.at.capturing.locking_reads import WaitForRows, read_locking
-from quorate.transactions.application.at.capturing.modifications import modify
+from quorate.transactions.application.at.capturing.modifications import modify, modify_locked_rows
 from quorate.transactions.application.at.capturing.skipped_rows import wait_for_skipped
 from quorate.transactions.application.at.catalog import Settings, Table
 from quorate.transactions.application.at.dialects.base import ImageDialect
 from quorate.transactions.application.at.record import Change, TableChanges, UndoStep, check_record_size
 from quorate.transactions.application.at.restoring.dry_run import dry_run_undo, forms_of, needs_dry_run
-from quorate.transactions.application.at.rows import BATCH_ROWS_MAX, Identity, identity, in_batches
-from quorate.transactions.application.at.sql import MARKER, Result
-from quorate.transactions.application.at.syntax.analysis import analyze
-from quorate.transactions.application.at.syntax.statement import Insert, Kind, LockingRead, Modification, Savepoint, Statement
+from quorate.transactions.application.at.rows import Identity, batch_size, identity, in_batches
+from quorate.transactions.application.at.sql import MARKER, Result, Values
+from quorate.transactions.application.at.syntax.analysis import Analysis, analyze
+from quorate.transactions.application.at.syntax.statement import Insert, Kind, LockingRead, Modification, Savepoint
+from quorate.transactions.application.at.syntax.tokens import ParameterKey
 from quorate.transactions.application.sql.sqlalchemy_internals import has_backslash_escapes
 from quorate.transactions.application.sql.visibility import check_independent
 
 _CUSTOM_SETTING = re.compile(r"\w+(\.\w+)+")
-_ROW_OF_PLACEHOLDERS = re.compile(r"\bVALUES?\s*(\(\s*%s\s*(?:,\s*%s\s*)*\))(?!\s*,)", re.IGNORECASE)
 
 
 class RecordedStatement(NamedTuple):
@@ -60,7 +62,7 @@ class Recorder:
     def run(self, text: str, parameters: Any) -> Result | None:
         """Runs a statement and returns its result. Returns None, without running the statement, if the caller should run it unchanged."""
         capture = self._capture
-        statement = self._analyze_and_bind(text, parameters)
+        statement = self._analyze_and_bind(text, parameters).statement
         if isinstance(statement, Insert | Modification):
             return self._write(statement)
         if isinstance(statement, Savepoint):
@@ -77,37 +79,82 @@ class Recorder:
         return None
 
     def run_many(self, text: str, many: Sequence[Any]) -> Result | None:
-        """Runs the statement once for each set of parameters, because drivers return no rows from a batch."""
-        statement = self._analyze_and_bind(text, many[0])
+        """Runs a statement once for each set of parameters, as `run` does for one set."""
+        statement, keys = self._analyze_and_bind(text, many[0])
         if not isinstance(statement, Insert | Modification):
             self._capture.audit.start()
             return None
-        row = _ROW_OF_PLACEHOLDERS.search(text) if isinstance(statement, Insert) and self._capture.images.language == "mysql" else None
-        if row is not None and row[1].count("%s") != len(many[0]):
-            row = None
-
-        def write(batch: Sequence[Any]) -> int:
-            joined, parameters = text, batch[0]
-            if row is not None:  # MySQL drivers send all rows of a batch in one INSERT.
-                joined = text[: row.start(1)] + ", ".join([row[1]] * len(batch)) + text[row.end(1) :]
-                parameters = [value for each in batch for value in each]
-            # A batch that fails after it has written rows is not repeated, because it leaves a refusal.
-            return max(0, self._write(self._analyze_and_bind(joined, parameters)).rowcount)
-
+        batch = [_values(keys, parameters) for parameters in many]
         write_count = self._capture.write_count
         try:
-            return Result(None, [], sum(in_batches(write, many, len(many[0]), BATCH_ROWS_MAX if row else 1)))
+            self._lock_table(statement)
+            if isinstance(statement, Modification):
+                counts = [self._modify_rows(statement, part) for part in parts(self._capture, statement, batch)]
+            elif is_joined_by_driver(self._capture, statement):
+                counts = in_batches(partial(self._insert_joined, statement), batch, len(keys))
+            elif can_join(self._capture, statement):
+                counts = [self._insert_rows(statement, rows) for rows in batched(batch, batch_size(len(keys)), strict=False)]
+            else:
+                counts = [self._write_each(statement, batch)]
         except BadRequest as refusal:
             if self._capture.write_count != write_count:  # Part of the batch has already run.
                 self.refusal = refusal
             raise
+        return Result(None, [], sum(counts))
+
+    def _insert_joined(self, statement: Insert, batch: Sequence[Values]) -> int:
+        if self.refusal is not None:  # `in_batches` must not repeat a statement that has written rows.
+            raise self.refusal
+        return self._write(joined(self._capture, statement, batch)).rowcount
+
+    def _insert_rows(self, statement: Insert, batch: Sequence[Values]) -> int:
+        result = self._write_together(joined(self._capture, statement, batch))
+        return self._write_each(statement, batch) if result is None else result.rowcount
+
+    def _modify_rows(self, statement: Modification, part: Part) -> int:
+        result = self._write_together(statement, part) if part.locked else None
+        return self._write_each(statement, part.batch) if result is None else result.rowcount
+
+    def _write_each(self, statement: Insert | Modification, batch: Sequence[Values]) -> int:
+        row_count = 0
+        for values in batch:
+            self._capture.sql.values = list(values)
+            row_count += max(0, self._write(statement).rowcount)
+        return row_count
+
+    def _write_together(self, statement: Insert | Modification, part: Part | None = None) -> Result | None:
+        """Runs several statements of a batch together. Returns None if they have been rolled back and must run one at a time.
+
+        If the transaction can continue after an error, the statements before the failed one must remain, and must be recorded and audited.
+        """
+        capture, sql = self._capture, self._capture.sql
+        if not capture.images.continues_after_errors:
+            return self._write(statement, part)
+        if capture.audit.has_unchecked:
+            self._check_audit()
+        driver_error, write_count = sql.connection.dialect.loaded_dbapi.Error, capture.write_count
+        sql.execute("SAVEPOINT quorate_batch")
+        try:
+            result = self._write(statement, part)
+        except (BadRequest, Refused, driver_error) as error:
+            try:
+                sql.execute("ROLLBACK TO SAVEPOINT quorate_batch")
+            except driver_error:  # The connection or the whole transaction is lost.
+                raise error from None
+            self.refusal, capture.write_count = None, write_count
+            capture.catalog.reset()
+            if isinstance(error, driver_error) and capture.images.is_transient(error):  # A lock must not be waited for twice.
+                raise
+            result = None
+        sql.execute("RELEASE SAVEPOINT quorate_batch")
+        return result
 
     def watch_driver(self) -> None:
         """Audits the rest of the transaction continuously, because the application has obtained the raw driver connection."""
         self._capture.audit.is_continuous = True
         self._capture.audit.start()
 
-    def _analyze_and_bind(self, text: str, parameters: Any) -> Statement:
+    def _analyze_and_bind(self, text: str, parameters: Any) -> Analysis:
         """Analyzes the statement, and binds its parameters to its markers."""
         sql = self._capture.sql
         dialect = sql.connection.dialect
@@ -121,18 +168,16 @@ class Recorder:
             check_independent(text, "AT mode runs its own statements around writes and locking reads", "use the result's rowcount, or XA")
         self._has_just_captured = is_captured
         if statement.kind is not Kind.READ or statement.sets:
-            try:
-                sql.values = [
-                    parameters[key if isinstance(parameters, Mapping) or isinstance(key, int) else index] for index, key in enumerate(keys)
-                ]
-            except LookupError as missing:
-                raise BadRequest(
-                    f"a parameter of the statement has no value ({missing}); the statement takes {len(keys)} parameters"
-                ) from None
-        return statement
+            sql.values = _values(keys, parameters)
+        return Analysis(statement, keys)
 
-    def _write(self, statement: Statement) -> Result:
-        assert isinstance(statement, Insert | Modification), statement
+    def _lock_table(self, statement: Insert | Modification) -> None:
+        capture = self._capture
+        if capture.images.counts_while_locking:
+            name = (statement.target if isinstance(statement, Insert) else statement.targets[0])[:2]
+            capture.catalog.table(name, lock=partial(capture.audit.lock_table, name))
+
+    def _write(self, statement: Insert | Modification, part: Part | None = None) -> Result:
         capture = self._capture
         # On a database where an error aborts the transaction, it is enough to check the audit before each savepoint and before the commit.
         checks_each = capture.images.continues_after_errors
@@ -140,10 +185,13 @@ class Recorder:
             self._check_audit()
         write_count = capture.write_count
         try:
-            if capture.images.counts_while_locking:
-                name = (statement.target if isinstance(statement, Insert) else statement.targets[0])[:2]
-                capture.catalog.table(name, lock=partial(capture.audit.lock_table, name))
-            result, written = insert(capture, statement) if isinstance(statement, Insert) else modify(capture, statement)
+            self._lock_table(statement)
+            if isinstance(statement, Insert):
+                result, written = insert(capture, statement)
+            elif part is not None and part.locked is not None:
+                result, written = modify_locked_rows(capture, statement, [part.locked], part.batch)
+            else:
+                result, written = modify(capture, statement)
             if checks_each:
                 self._check_audit()
             wait_for_skipped(capture, statement, written, self._check_free)
@@ -257,6 +305,14 @@ class Recorder:
         return [each for recorded in self.recorded for each in recorded.written]
 
 
+def _values(keys: Sequence[ParameterKey], parameters: Any) -> list[Any]:
+    """Returns the value of each parameter marker."""
+    try:
+        return [parameters[key if isinstance(key, int) or isinstance(parameters, Mapping) else index] for index, key in enumerate(keys)]
+    except LookupError as missing:
+        raise BadRequest(f"a parameter of the statement has no value ({missing}); the statement takes {len(keys)} parameters") from None
+
+
 def _unrecorded(hidden: str) -> BadRequest:
     return BadRequest(f"AT mode cannot undo this session, so it will not commit: {hidden}")
 
@@ -268,14 +324,16 @@ def _reduced(written: WrittenRows) -> TableChanges:
     """
     table = written.table
     changes = []
-    for before, after in written.changes:
+    for change in written.changes:
+        before, after = change
+        if before == after:
+            continue
         names: Sequence[str] = table.stored
-        if before is not None and after is not None:
-            if before == after:
-                continue
-            if identity(table, before) == identity(table, after):
-                names = [name for name in names if name in before and (name in table.key or before[name] != after[name])]
-        changes.append(Change(*(row and {name: row[name] for name in names} for row in (before, after))))
+        if before is not None and after is not None and identity(table, before) == identity(table, after):
+            names = [name for name in names if name in before and (name in table.key or before[name] != after[name])]
+        if len(names) < len(before or after or ()):
+            change = Change(before and {name: before[name] for name in names}, after and {name: after[name] for name in names})
+        changes.append(change)
     return TableChanges(
         table.qualified_name, table.stored, table.key, tuple(name for name in table.stored if name in written.columns), changes
     )

@@ -6,12 +6,13 @@ identified by all of its values, and identical anonymous rows are interchangeabl
 
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any
+from functools import partial
+from typing import Any, NamedTuple
 
 from quorate.errors import BadRequest
 from quorate.transactions.application.at.catalog import Table
 from quorate.transactions.application.at.dialects.base import ImageDialect
-from quorate.transactions.application.at.sql import SqlExecutor
+from quorate.transactions.application.at.sql import BoundStatement, SqlExecutor
 
 BATCH_ROWS_MAX = 500
 BATCH_VALUES_MAX = 30_000
@@ -28,17 +29,30 @@ Identity = tuple[tuple[str, Any], ...]
 """The names and values of the columns that identify a row."""
 
 
+class WriteCount(NamedTuple):
+    row_count: int
+    statement_count: int
+
+
 def is_anonymous(key: Sequence[str], row: Row) -> bool:
     return not key or None in map(row.__getitem__, key)
 
 
 def identity(table: Table, row: Row) -> Identity:
-    return tuple([(name, row[name]) for name in (table.stored if is_anonymous(table.key, row) else table.key) if name in row])
+    key = table.key
+    if len(key) == 1 and (image := row[key[0]]) is not None:  # The usual case runs several times for each row of a session.
+        return ((key[0], image),)
+    return tuple([(name, row[name]) for name in (table.stored if is_anonymous(key, row) else key) if name in row])
+
+
+def batch_size(values_each: int, rows_max: int = BATCH_ROWS_MAX) -> int:
+    """Returns the number of rows that fit into one statement."""
+    return max(1, min(rows_max, BATCH_VALUES_MAX // max(1, values_each)))
 
 
 def in_batches[T, R](run: Callable[[Sequence[T]], R], items: Sequence[T], values_each: int, rows_max: int = BATCH_ROWS_MAX) -> list[R]:
     """Calls `run` for consecutive batches of the items, and returns the results. A batch whose statement is too large is halved."""
-    size = max(1, min(rows_max, BATCH_VALUES_MAX // max(1, values_each)))
+    size = batch_size(values_each, rows_max)
     results, start = [], 0
     while batch := items[start : start + size]:
         try:
@@ -75,17 +89,21 @@ class RowAccess:
         return [self.images.read(table.columns[name], self.column(name, qualifier)) for name in names]
 
     def decoded(self, table: Table, names: Sequence[str], values: Sequence[Any]) -> Row:
-        return {name: self.images.decoded(table.columns[name], value) for name, value in zip(names, values)}
+        return self.images.decoded_row(table, names, values)
 
     def value(self, table: Table, name: str, image: Any) -> str:
-        return "NULL" if image is None else self.images.value(self.sql, table.columns[name], image)
+        return self.images.value(self.sql, table.columns[name], image)
+
+    def key_hint(self, table: Table) -> str:
+        """Returns the text after a table's name that keeps a locking read by key from scanning and locking other rows."""
+        return f" FORCE INDEX ({self.images.quoted(table.key_index)})" if table.key_index else ""
 
     def matching(self, table: Table, identities: Iterable[Identity], qualifier: str = "") -> str:
         """Returns an SQL condition that selects the given rows, each specified by its identifying column values."""
         distinct = list(dict.fromkeys(identities))
         if len(table.key) == 1 and distinct and all(len(each) == 1 and each[0][1] is not None for each in distinct):
-            values = ", ".join(self.value(table, *each[0]) for each in distinct)
-            return f"{self.column(table.key[0], qualifier)} IN ({values})"
+            name = table.key[0]
+            return self.images.is_among(self.sql, table, name, self.column(name, qualifier), [each[0][1] for each in distinct])
         condition = any_of([" AND ".join(self._conditions(table, each, qualifier)) for each in distinct])
         return condition if table.key or len(distinct) < 2 else self._prefilter(table, distinct, qualifier) + condition
 
@@ -109,52 +127,84 @@ class RowAccess:
             if is_exact:
                 yield self.images.is_exactly(self.sql, table.columns[name], column, image)
 
-    def select(self, table: Table, condition: str, locks: str, *, limit: int = UNLIMITED, by_key: bool = False) -> list[Row]:
-        """Returns the complete images of the rows that satisfy a condition."""
-        columns = labelled(self.expressions(table, table.imaged))
-        source = f"{table.sql} FORCE INDEX ({self.images.quoted(table.key_index)})" if by_key and table.key_index else table.sql
+    def select(
+        self, table: Table, condition: str, locks: str, *, limit: int = UNLIMITED, by_key: bool = False, names: Sequence[str] = ()
+    ) -> list[Row]:
+        """Returns the images of the rows that satisfy a condition. The images are complete unless `names` lists the columns."""
+        names = names or table.imaged
+        columns = labelled(self.expressions(table, names))
+        source = table.sql + self.key_hint(table) * by_key
         return [
-            self.decoded(table, table.imaged, row)
+            self.decoded(table, names, row)
             for row in self.sql.rows(f"SELECT {columns} FROM {source} WHERE {condition} LIMIT {limit}{locks}{table.comment}")
         ]
 
-    def read(self, table: Table, identities: Iterable[Identity], locks: str) -> list[Row]:
-        """Returns the complete images of the given rows, each specified by its identifying column values."""
+    def read(self, table: Table, identities: Iterable[Identity], locks: str, *, names: Sequence[str] = ()) -> list[Row]:
+        """Returns the images of the given rows, each specified by its identifying column values."""
         distinct = list(dict.fromkeys(identities))
         width = 2 * max(map(len, distinct), default=0) + 1
-        found = in_batches(lambda batch: self.select(table, self.matching(table, batch), locks, by_key=True), distinct, width)
+        found = in_batches(lambda batch: self.select(table, self.matching(table, batch), locks, by_key=True, names=names), distinct, width)
         return [row for rows in found for row in rows]
 
-    def insert(self, table: Table, rows: Sequence[Row]) -> list[int]:
-        """Inserts rows that have the same columns. Returns the number of affected rows for each statement."""
+    def insert(self, table: Table, rows: Sequence[Row]) -> WriteCount:
+        """Inserts rows that have the same columns."""
         names = [name for name in rows[0] if not table.columns[name].is_computed]
         head = f"INSERT INTO {table.sql} ({', '.join(map(self.column, names))}) {self.images.insert_override}VALUES "
         tuples = [f"({', '.join(self.value(table, name, row[name]) for name in names)})" for row in rows]
-        return in_batches(lambda batch: self.sql.execute(head + ", ".join(batch)).rowcount, tuples, len(names), self._write_rows_max)
+        counts = in_batches(lambda batch: self.sql.execute(head + ", ".join(batch)).rowcount, tuples, len(names), self._write_rows_max)
+        return WriteCount(sum(counts), len(counts))
 
-    def update(self, table: Table, identity: Identity, values: Row) -> int:
-        """Sets the given columns of a row. ON UPDATE CURRENT_TIMESTAMP columns that are not in `values` keep their current values."""
-        assigned = {name: self.column(name) for name, column in table.columns.items() if column.has_update_timestamp}
-        assigned |= {name: self.value(table, name, image) for name, image in values.items() if not table.columns[name].is_computed}
-        assignments = ", ".join(f"{self.column(name)} = {value}" for name, value in assigned.items())
-        return self.sql.execute(f"UPDATE {table.sql} SET {assignments} WHERE {self.matching(table, [identity])}").rowcount
+    def update(self, table: Table, rows: Sequence[tuple[Identity, Row]]) -> WriteCount:
+        """Sets the given columns of each row, one row at a time. Other ON UPDATE CURRENT_TIMESTAMP columns keep their current values.
 
-    def delete(self, table: Table, identities: Sequence[Identity]) -> list[int]:
-        """Deletes the given rows, each specified by its identifying column values. Returns the number of rows that each statement affected.
+        The rows are written in the given order if it can matter to a unique index.
+        """
+        kept = {name: self.column(name) for name, column in table.columns.items() if column.has_update_timestamp}
+
+        def text(identity: Identity, values: Row) -> str:
+            assigned = kept | {
+                name: self.value(table, name, image) for name, image in values.items() if not table.columns[name].is_computed
+            }
+            assignments = ", ".join([f"{self.column(name)} = {value}" for name, value in assigned.items()])
+            return f"UPDATE {table.sql} SET {assignments} WHERE {self.matching(table, [identity])}"
+
+        written = {name for _, values in rows for name in values}
+        unique = [table.columns.get(name) for key in (table.key, *table.unique) for name in key]
+        if all(column and column.name not in written and not column.is_computed for column in unique):
+            rows = sorted(rows, key=lambda row: tuple(row[1]))  # Statements with equal text share a round trip.
+        return self._write_each([partial(text, *row) for row in rows])
+
+    def delete(self, table: Table, identities: Sequence[Identity]) -> WriteCount:
+        """Deletes the given rows, each specified by its identifying column values.
 
         If the database checks foreign keys after each row, the rows are deleted one at a time in the given order.
         """
-        rows_max = 1 if self.images.checks_each_row and table.key else self._write_rows_max
-        return in_batches(
-            lambda batch: self.sql.execute(f"DELETE FROM {table.sql} WHERE {self.matching(table, batch)}").rowcount,
-            list(dict.fromkeys(identities)),
-            2 * max(map(len, identities), default=0) + 1,
-            rows_max,
-        )
 
-    def delete_one(self, table: Table, identity: Identity) -> int:
-        """Deletes one of several identical rows."""
-        return self.sql.execute(self.images.delete_one(table, self.matching(table, [identity]))).rowcount
+        def text(batch: Sequence[Identity]) -> str:
+            return f"DELETE FROM {table.sql} WHERE {self.matching(table, batch)}"
+
+        distinct = list(dict.fromkeys(identities))
+        if self.images.checks_each_row and table.key:
+            return self._write_each([partial(text, [each]) for each in distinct])
+        width = 2 * max(map(len, distinct), default=0) + 1
+        counts = in_batches(lambda batch: self.sql.execute(text(batch)).rowcount, distinct, width, self._write_rows_max)
+        return WriteCount(sum(counts), len(counts))
+
+    def delete_copies(self, table: Table, identities: Sequence[Identity]) -> WriteCount:
+        """Deletes one of several identical rows for each of the identities."""
+
+        def text(identity: Identity) -> str:
+            return self.images.delete_one(table, self.matching(table, [identity]))
+
+        return self._write_each([partial(text, each) for each in identities])
+
+    def _write_each(self, texts: Iterable[Callable[[], str]]) -> WriteCount:
+        """Runs the statement that each function returns. Each numbers its parameters from zero, so that equal forms have equal text."""
+        statements = []
+        for text in texts:
+            self.sql.values = []
+            statements.append(BoundStatement(text(), self.sql.values))
+        return WriteCount(self.sql.execute_all(statements), len(statements))
 
 
 def labelled(expressions: Iterable[str]) -> str:

@@ -106,3 +106,17 @@ async def test_a_rollback_ends_although_the_limit_has_been_lowered(server: Serve
     assert outcome is deal.outcome
     assert (outcome is Outcome.MIXED) == ("max_allowed_packet" in str(deal.differences))
     assert [(0 if outcome is Outcome.MIXED else 100,)] == await shop.rows("SELECT COUNT(*) FROM file")
+
+
+async def test_a_batch_can_be_larger_than_one_packet(shop: Shop) -> None:
+    before = await shop.rows("SELECT * FROM file")
+    batch = [{"id": id, "note": "b" * 30_000} for id in range(1, 101)]
+    async with shop.tx:
+        with pytest.raises(Stop):
+            async with shop.tx.begin(timeout=PATIENCE_S) as deal:
+                async with shop.database.session() as session:
+                    result = await session.execute(text("UPDATE file SET n = LENGTH(:note) WHERE id = :id"), batch)
+                assert (100, [(30_000,)]) == (result.rowcount, await shop.rows("SELECT DISTINCT n FROM file"))
+                raise Stop
+
+    assert (Outcome.ROLLED_BACK, before) == (deal.outcome, await shop.rows("SELECT * FROM file"))

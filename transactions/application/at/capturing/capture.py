@@ -11,7 +11,7 @@ from quorate.transactions.application.at.catalog import Catalog, ReferentialActi
 from quorate.transactions.application.at.dialects.base import ImageDialect
 from quorate.transactions.application.at.record import Change
 from quorate.transactions.application.at.rows import Row, RowAccess, is_anonymous
-from quorate.transactions.application.at.sql import Result, SqlExecutor
+from quorate.transactions.application.at.sql import BoundStatement, Result, SqlExecutor, Values
 
 
 class WrittenRows(NamedTuple):
@@ -40,6 +40,8 @@ class CaptureContext:
         self.audit = WriteAudit(images, self.sql)
         self.write_count = 0
         """The number of write statements that the application has run."""
+        self.cascaded: set[Table] = set()
+        """The tables whose rows foreign key actions may have changed since this set was last cleared."""
 
     def write(self, table: Table, text: str, *, row_count: int = 0, deletes: bool = False) -> Result:
         """Runs the application's statement and audits its writes. `row_count` is used if the driver does not report a row count."""
@@ -49,6 +51,15 @@ class CaptureContext:
         count = result.rowcount if result.rowcount >= 0 else row_count
         self.audit.expect(table, count, deleted_count=count * deletes)
         return result
+
+    def write_batch(self, table: Table, text: str, batch: Sequence[Values], *, deletes: bool) -> Result:
+        """Runs the application's statement once for each set of values, and audits the writes."""
+        self.audit.start([table])
+        self.write_count += 1  # A batch that fails can have written some of its rows.
+        text += table.comment
+        count = self.sql.execute_all([BoundStatement(text, values) for values in batch])
+        self.audit.expect(table, count, deleted_count=count * deletes, statement_count=len(batch))
+        return Result(None, [], count)
 
     def check_no_cascade(self, table: Table, changes: Sequence[Change], followed: Collection[str]) -> None:
         """Raises BadRequest if an update cascaded to dependent rows that were not captured before the statement ran.
@@ -68,6 +79,7 @@ class CaptureContext:
     def read_back(self, dependents: dict[Table, Dependents]) -> list[WrittenRows]:
         """Rereads the dependent rows and returns the changes that foreign key actions made to them."""
         found = []
+        self.cascaded.update(dependents)
         for table, reached in dependents.items():
             before = [row for rows in reached.rows.values() for row in rows]
             after = self.rows.read(table, reached.rows, self.images.update_locks)

@@ -6,6 +6,7 @@ images.
 """
 
 import json
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from quorate.errors import own_refusal
@@ -14,6 +15,7 @@ from quorate.transactions.application.at.capturing.dependents import AffectedRow
 from quorate.transactions.application.at.catalog import Table, cannot_undo
 from quorate.transactions.application.at.record import Change
 from quorate.transactions.application.at.rows import Identity, Row, identity, is_anonymous, labelled
+from quorate.transactions.application.at.sql import Values
 from quorate.transactions.application.at.syntax.statement import Kind, Modification, Source
 
 
@@ -76,7 +78,7 @@ def modify(capture: CaptureContext, statement: Modification) -> CaptureResult:
                 return _update_returning(capture, statement, first.source, first.table, first.assigned)
             if (spare := _spare_column(first.table, first.assigned)) is not None:
                 return _joined_update_returning(capture, statement, first.source, first.table, first.assigned, spare)
-    return _modify_locked_rows(capture, statement, [_find(capture, statement, target) for target in targets])
+    return modify_locked_rows(capture, statement, [_find(capture, statement, target) for target in targets])
 
 
 def _delete_returning(capture: CaptureContext, statement: Modification, target: Target) -> CaptureResult:
@@ -200,19 +202,17 @@ def _find(capture: CaptureContext, statement: Modification, target: Target) -> S
     return SelectedRows(target, found, {old: new for old, new in new_keys.items() if new != old})
 
 
-def _modify_locked_rows(capture: CaptureContext, statement: Modification, found: list[SelectedRows]) -> CaptureResult:
+def modify_locked_rows(
+    capture: CaptureContext, statement: Modification, found: list[SelectedRows], batch: Sequence[Values] = ()
+) -> CaptureResult:
+    """Runs the statement on rows that have been read and locked. With a `batch`, it runs once for each row, which it names by key."""
     images, rows = capture.images, capture.rows
     parents = [AffectedRows(each.target.table, each.rows, _changed_columns(each)) for each in found]
     reached = dependents(capture.catalog, rows, parents)
-    conditions = [f"({statement.where})"] if statement.where and (statement.is_joined or statement.is_repeatable) else []
     watched: list[tuple[list[Identity], list[Row]]] = []
-    for (source, table, _), before, new_keys in found:
+    for (_, table, _), before, new_keys in found:
         selected = [identity(table, row) for row in before]
         identities = [*selected, *new_keys.values()]
-        condition = rows.matching(table, selected, source.qualifier)
-        if len(found) > 1:  # In an outer join, one of the tables might have no matching row.
-            condition += f" OR ({' AND '.join(f'{rows.column(name, source.qualifier)} IS NULL' for name in table.key or table.stored)})"
-        conditions.append(f"({condition})")
         # A row that the statement does not touch can have one of the new keys, or be identical to a selected row.
         if new_keys or any(is_anonymous(table.key, row) for row in before):
             order = {each: index for index, each in enumerate(selected)}
@@ -221,24 +221,22 @@ def _modify_locked_rows(capture: CaptureContext, statement: Modification, found:
         if table in reached:  # A foreign key may lead back to a row that the statement writes itself.
             for each in selected:
                 reached[table].rows.pop(each, None)
-    if images.language == "mysql" and statement.returning and not found[0].rows:
-        # MariaDB returns no result set if it can determine that the condition is always false.
-        conditions = [f"({statement.where or 1})", "RAND() < 0"]
     tables = [each.target.table for each in found]
     capture.audit.start([*tables, *reached])
-    text = f"{statement.head} WHERE {' AND '.join(conditions)} {statement.tail}"
-    result = capture.write(tables[0], text, row_count=len(found[0].rows), deletes=statement.kind is Kind.DELETE)
-    may_skip_rows = tables[0] in reached or (
-        images.language != "mysql" and (tables[0].has_triggers or " IGNORE " in statement.head.upper())
-    )
-    count = len(found[0].rows)
+    count, deletes = len(found[0].rows), statement.kind is Kind.DELETE
+    if batch:
+        result = capture.write_batch(tables[0], statement.text, batch, deletes=deletes)
+    else:
+        result = capture.write(tables[0], _restricted(capture, statement, found), row_count=count, deletes=deletes)
+    is_filtered = tables[0].has_triggers or " IGNORE " in statement.head.upper() or (bool(batch) and tables[0].has_row_security)
+    may_skip_rows = tables[0] in reached or (images.language != "mysql" and is_filtered)
     if len(found) == 1 and result.rowcount not in (-1, count) and not (may_skip_rows and result.rowcount < count):
         raise own_refusal(
             f"AT mode selected {count} rows of {tables[0].name}, but the statement then wrote {result.rowcount}; retry the transaction"
         )
     written = []
     for ((_, table, assigned), _, new_keys), (identities, before) in zip(found, watched):
-        after = rows.read(table, identities, images.update_locks)
+        after = rows.read(table, identities, images.update_locks, names=list(before[0]) if before else ())
         changes = differences(table, before, after) if assigned is None else _updates(table, before, after, new_keys)
         if any(change.before is None for change in changes):
             raise cannot_undo(table.name, "the table's key does not uniquely identify the rows that the statement wrote")
@@ -248,6 +246,21 @@ def _modify_locked_rows(capture: CaptureContext, statement: Modification, found:
         capture.audit.expect(table, len(new_keys) * table.is_partitioned, statement_count=0)
         written.append(WrittenRows(table, columns, changes))
     return CaptureResult(result, written + capture.read_back(reached))
+
+
+def _restricted(capture: CaptureContext, statement: Modification, found: list[SelectedRows]) -> str:
+    """Returns the text of the statement with a condition that only the selected rows satisfy."""
+    rows = capture.rows
+    conditions = [f"({statement.where})"] if statement.where and (statement.is_joined or statement.is_repeatable) else []
+    for (source, table, _), selected, _ in found:
+        condition = rows.matching(table, [identity(table, row) for row in selected], source.qualifier)
+        if len(found) > 1:  # In an outer join, one of the tables might have no matching row.
+            condition += f" OR ({' AND '.join(f'{rows.column(name, source.qualifier)} IS NULL' for name in table.key or table.stored)})"
+        conditions.append(f"({condition})")
+    if capture.images.language == "mysql" and statement.returning and not found[0].rows:
+        # MariaDB returns no result set if it can determine that the condition is always false.
+        conditions = [f"({statement.where or 1})", "RAND() < 0"]
+    return f"{statement.head} WHERE {' AND '.join(conditions)} {statement.tail}"
 
 
 def _changed_columns(found: SelectedRows) -> frozenset[str] | None:

@@ -2,7 +2,7 @@
 
 from abc import abstractmethod
 from collections import Counter
-from collections.abc import Hashable, Iterator
+from collections.abc import Hashable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
@@ -46,6 +46,8 @@ class ImageDialect(SchemaReader):
     """True if `count_writes` counts statements rather than rows."""
     counts_while_locking = False
     """True if the dialect implements `lock_and_count`."""
+    batch_rows_min = 2
+    """The size from which a batch of UPDATE or DELETE statements is captured faster together than one statement at a time."""
     insert_override = ""
     """The clause before VALUES that allows writing identity columns."""
 
@@ -73,13 +75,21 @@ class ImageDialect(SchemaReader):
         """Converts a value that was selected with the SQL from `read` to a row image value."""
         return value
 
+    def decoded_row(self, table: Table, names: Sequence[str], values: Sequence[Any]) -> dict[str, Any]:
+        """Converts the first values to the images of the named columns."""
+        return {name: self.decoded(table.columns[name], value) for name, value in zip(names, values)}
+
     def evaluated(self, column: Column, expression: str) -> str:
         """Wraps an arbitrary SQL expression so that its result can be passed to the `value` method."""
         return expression
 
     def value(self, sql: SqlExecutor, column: Column, image: Any) -> str:
-        """Returns an SQL expression that evaluates to the column value stored in `image`."""
+        """Returns an SQL expression that evaluates to the column value stored in `image`, which can be None."""
         return sql.bind(image)
+
+    def is_among(self, sql: SqlExecutor, table: Table, name: str, expression: str, images: list[Any]) -> str:
+        """Returns a condition that tests whether the named key column equals one of the images."""
+        return f"{expression} IN ({', '.join([self.value(sql, table.columns[name], image) for image in images])})"
 
     @abstractmethod
     def is_exactly(self, sql: SqlExecutor, column: Column, expression: str, image: Any) -> str:

@@ -47,12 +47,16 @@ SELECT concat_ws(':', c.oid, c.xmin, c.relnamespace::regnamespace, current_user,
     {", ".join(f"current_setting('{name}')" for name in SETTINGS)}
 FROM pg_class AS c
 """
+# The lowest three bits of tgtype stand for ROW, BEFORE and INSERT.
 TABLE = """
 SELECT c.oid::bigint, n.nspname::text, c.relname::text, root.oid::bigint, root_schema.nspname::text, root.relname::text,
     c.relkind IN ('r', 'p') AND c.relpersistence <> 't' AND NOT EXISTS (SELECT FROM pg_rewrite WHERE ev_class = c.oid),
     c.relkind = 'r' AND EXISTS (SELECT FROM pg_inherits WHERE inhparent = c.oid),
     c.relkind = 'p',
     row_security_active(c.oid),
+    EXISTS (SELECT FROM pg_constraint WHERE conrelid = c.oid AND confrelid IN (c.oid, root.oid)) OR EXISTS (SELECT FROM pg_trigger
+     WHERE NOT tgisinternal AND tgtype::int & 7 IN (4, 5, 6)
+        AND (tgrelid = c.oid OR tgrelid IN (SELECT relid FROM pg_partition_tree(c.oid)))),
     (SELECT coalesce(bit_or(tgtype::int), 0) FROM pg_trigger
      WHERE NOT tgisinternal AND (tgrelid = c.oid OR tgrelid IN (SELECT relid FROM pg_partition_tree(c.oid))))
 FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace
@@ -120,6 +124,7 @@ GUARD = f"""
 SELECT concat('unrecorded writes to ', oid::regclass, '; track_counts is ', current_setting('track_counts'))::int FROM pg_class
 WHERE CASE WHEN relkind = 'r' OR relkind = 'm' THEN {WRITTEN} > {{0}} OR NOT {TRACKS} END
 """
+_USUAL_KEY = re.compile(r'pg_catalog\.(int\d|text|"varchar"|uuid)')
 _GUARD_ERROR = re.compile("unrecorded writes to (.*); track_counts is on")
 
 
@@ -165,6 +170,7 @@ class PostgreSQLImageDialect(ImageDialect):
     update_locks = " FOR NO KEY UPDATE"
     continues_after_errors = False
     counts_while_locking = True
+    batch_rows_min = 8  # A single statement returns its own images.
     insert_override = "OVERRIDING SYSTEM VALUE "
 
     def blob_literal(self, data: bytes) -> str:
@@ -202,7 +208,7 @@ class PostgreSQLImageDialect(ImageDialect):
     def describe(self, sql: SqlExecutor, qualified_name: QualifiedName) -> Table:
         [found] = sql.rows(TABLE, self.quoted(*qualified_name))
         oid, schema, name, root_oid, root_schema, root_name, is_ordinary, has_children, *rest = found
-        is_partitioned, has_row_security, trigger_bits = rest
+        is_partitioned, has_row_security, checks_after_insert, trigger_bits = rest
         if not is_ordinary:
             raise cannot_undo(name, "it is a view, a foreign or temporary table, or a table with rules")
         if has_children:
@@ -229,6 +235,7 @@ class PostgreSQLImageDialect(ImageDialect):
             is_partitioned=is_partitioned,
             triggered=frozenset(kind for kind, bit in TRIGGER_EVENTS.items() if trigger_bits & bit),
             has_row_security=has_row_security,
+            checks_whole_insert=checks_after_insert or has_row_security,
             settings=tuple(name for (name,) in sql.rows(CUSTOM_SETTINGS)) if trigger_bits or has_row_security else (),
             counter=TableId(root_oid, root_name, is_partitioned=is_partitioned or root_oid != oid),
         )
@@ -246,11 +253,21 @@ class PostgreSQLImageDialect(ImageDialect):
             return rf"regexp_replace(({expression} AT TIME ZONE 'UTC')::text, '(:[0-9.]+)( BC)?$', E'\\1+00\\2')"
         return f"{expression}::text"
 
+    def decoded_row(self, table: Table, names: Sequence[str], values: Sequence[Any]) -> dict[str, Any]:
+        return dict(zip(names, values))
+
     def evaluated(self, column: Column, expression: str) -> str:
         return self.read(column, f"CAST({expression} AS {column.type})")
 
     def value(self, sql: SqlExecutor, column: Column, image: Any) -> str:
         return f"CAST(CAST({sql.bind(image)} AS text) AS {column.type})"
+
+    def is_among(self, sql: SqlExecutor, table: Table, name: str, expression: str, images: list[Any]) -> str:
+        """Passes several images as one array, so that one plan serves any number of them. Only a list lets the planner skip partitions."""
+        type = table.columns[name].type
+        if len(images) == 1 or table.is_partitioned or not _USUAL_KEY.fullmatch(type):
+            return super().is_among(sql, table, name, expression, images)
+        return f"{expression} = ANY (ARRAY(SELECT CAST(unnest(CAST({sql.bind(images)} AS text[])) AS {type})))"
 
     def is_exactly(self, sql: SqlExecutor, column: Column, expression: str, image: Any) -> str:
         return f'{self.read(column, expression)} = CAST({sql.bind(image)} AS text) COLLATE "C"'

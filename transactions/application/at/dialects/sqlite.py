@@ -78,10 +78,12 @@ class SQLiteImageDialect(ImageDialect):
         table = Table(name=name, qualified_name=("", name), sql=self.quoted("main", name), columns=columns, key=key)
         referenced = frozenset(column for reference in self.references(sql, table) for column in reference.referenced)
         parsed = [tokenize(text, self.language)[0] for text in triggers]
+        foreign = sql.rows('SELECT "from", "table" = {0} COLLATE NOCASE FROM pragma_foreign_key_list({0})', name)
         return replace(
             table,
             unique=tuple(unique),
-            foreign=frozenset(table.named(column for (column,) in sql.rows('SELECT "from" FROM pragma_foreign_key_list({0})', name))),
+            foreign=frozenset(table.named(column for column, _ in foreign)),
+            checks_whole_insert=any(is_own for _, is_own in foreign),
             referenced=referenced,
             has_triggers=bool(triggers),
             triggered=frozenset(Kind[each.word(each.find("INSERT", "UPDATE", "DELETE"))] for each in parsed),

@@ -20,7 +20,7 @@ from quorate.transactions.application.at.capturing.dependents import AffectedRow
 from quorate.transactions.application.at.catalog import QualifiedName, Table
 from quorate.transactions.application.at.record import Change
 from quorate.transactions.application.at.restoring.differences import format_image, row_name
-from quorate.transactions.application.at.rows import Identity, Row, identity, is_anonymous
+from quorate.transactions.application.at.rows import Identity, Row, WriteCount, identity, is_anonymous
 
 NOW_TOLERANCE_S = 24 * 3600
 """The maximum difference between a timestamp and the database's time for the timestamp to count as "now".
@@ -102,34 +102,32 @@ def restore(capture: CaptureContext, group: Sequence[Restoration], *, breaks_cyc
         capture.audit.allow(table, sum(count for (qualified_name, _), count in reached.items() if qualified_name == table.qualified_name))
         deleted = [(identity(table, each.now), each.copy_count) for each in reversed(restorations) if each.values is None and each.now]
         own_counts = Counter(row for row, _ in deleted)
-        counts = rows.delete(table, [row for row, copy_count in deleted if copy_count <= own_counts[row]])
-        counts += [rows.delete_one(table, row) for row, copy_count in deleted if copy_count > own_counts[row]]
+        whole = rows.delete(table, [row for row, copy_count in deleted if copy_count <= own_counts[row]])
+        copies = rows.delete_copies(table, [row for row, copy_count in deleted if copy_count > own_counts[row]])
         may_be_fewer = any((table.qualified_name, row) in reached for row in own_counts)
-        _count(capture, table, sum(counts), len(deleted), may_be_fewer=may_be_fewer, statement_count=len(counts))
+        _count(capture, table, [whole, copies], len(deleted), may_be_fewer=may_be_fewer)
     for table, restorations in tables.items():
         if inserted := [each.values for each in restorations if each.now is None and each.values is not None]:
             omitted = dict.fromkeys(name for name in table.foreign if table.columns[name].is_nullable and name not in table.key)
-            counts = rows.insert(table, [row | omitted if breaks_cycles and table.key else row for row in inserted])
-            _count(capture, table, sum(counts), len(inserted), statement_count=len(counts))
+            count = rows.insert(table, [row | omitted if breaks_cycles and table.key else row for row in inserted])
+            _count(capture, table, [count], len(inserted))
     for table, restorations in tables.items():
-        for each in reversed(restorations):
-            if each.values is not None and each.now is not None:
-                _count(capture, table, rows.update(table, identity(table, each.now), each.values), 1)
-                if table.is_partitioned and not each.values.keys().isdisjoint(table.key):
-                    capture.audit.expect(table, 1, statement_count=0)  # A row that moves to another partition counts twice.
+        updated = [(identity(table, each.now), each.values) for each in reversed(restorations) if each.values and each.now]
+        _count(capture, table, [rows.update(table, updated)], len(updated))
+        if table.is_partitioned:  # A row that moves to another partition counts twice.
+            capture.audit.expect(table, sum(not values.keys().isdisjoint(table.key) for _, values in updated), statement_count=0)
     overridden = [column for table, restorations in tables.items() for column in _verify(capture, table, restorations)]
     if hidden := capture.audit.check():
         raise NotRestored(f"during the undo, {hidden}")
     return overridden
 
 
-def _count(
-    capture: CaptureContext, table: Table, count: int, expected: int, *, may_be_fewer: bool = False, statement_count: int = 1
-) -> None:
+def _count(capture: CaptureContext, table: Table, counts: Sequence[WriteCount], expected: int, *, may_be_fewer: bool = False) -> None:
+    count = sum(each.row_count for each in counts)
     if count > expected or (count < expected and not may_be_fewer):
         cause = "row-level security or a trigger" if table.has_row_security else "a trigger"
         raise NotRestored(f"the undo affected {count} rows instead of {expected}, probably because of {cause}")
-    capture.audit.expect(table, count, statement_count=statement_count)
+    capture.audit.expect(table, count, statement_count=sum(each.statement_count for each in counts))
 
 
 def _own_dependents(capture: CaptureContext, tables: dict[Table, list[Restoration]]) -> Counter[tuple[QualifiedName, Identity]]:
@@ -161,14 +159,19 @@ def _verify(capture: CaptureContext, table: Table, group: Sequence[Restoration])
     found = {identity(table, row): row for row in rows.read(table, [*wanted, *deleted], locks)}
     if not deleted.isdisjoint(found.keys() - wanted.keys()):
         raise NotRestored("the row still exists after the undo deleted it")
+    if not wanted.keys() <= found.keys():
+        raise NotRestored("the row is missing after the undo wrote it")
+    # An INSERT trigger changed these columns, or they were inserted as NULL to break a cycle.
+    wrong = {
+        key: values
+        for key, (each, row) in wanted.items()
+        if each.now is None and (values := {name: image for name, image in row.items() if found[key][name] != image})
+    }
+    _count(capture, table, [rows.update(table, list(wrong.items()))], len(wrong))
+    found |= {identity(table, row): row for row in rows.read(table, wrong, locks)}
     for key, (each, row) in wanted.items():
-        if (actual := found.get(key)) is None:
-            raise NotRestored("the row is missing after the undo wrote it")
-        assigned = each.assigned
-        if each.now is None and (wrong := {name: image for name, image in row.items() if actual[name] != image}):
-            # An INSERT trigger changed these columns, or they were inserted as NULL to break a cycle.
-            _count(capture, table, rows.update(table, key, wrong), 1)
-            [actual], assigned = rows.read(table, [key], locks), assigned.intersection(wrong)
+        actual = found[key]
+        assigned = each.assigned.intersection(wrong[key]) if key in wrong else each.assigned
         for name in table.stored:
             if name in row and actual[name] != row[name]:
                 if not _trigger_may_set(table, name, (each.now or row)[name], actual[name], now_s, is_assigned=name in assigned):

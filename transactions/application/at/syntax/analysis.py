@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from quorate.errors import BadRequest
 from quorate.transactions.application.at.rows import UNLIMITED
+from quorate.transactions.application.at.sql import MARKER
 from quorate.transactions.application.at.syntax.statement import (
     Assignment,
     Insert,
@@ -42,6 +43,8 @@ _AGGREGATES = frozenset(
     "VARIANCE VAR_POP VAR_SAMP".split()
 )
 _NO_FUNCTIONS = "AND", "OR", "NOT", "IN", "ANY", "FROM", "WHERE", "ON", "COALESCE"
+_TABLE_FREE = "CAST", "NOW", "CURRENT_TIMESTAMP", "UTC_TIMESTAMP", "GEN_RANDOM_UUID", "UUID", "NEXTVAL", "JSON"
+"""The functions that ORMs put into the rows of an INSERT, none of which reads a table."""
 _UNREPEATABLE = "SELECT", "TABLE", "CURRENT_TIMESTAMP", "CURRENT_DATE", "CURRENT_TIME", "LOCALTIMESTAMP", "LOCALTIME", "UTC_TIMESTAMP"
 _FOLDED = str.maketrans(ascii_uppercase, ascii_lowercase)
 
@@ -178,12 +181,15 @@ class Analyzer:
         conflict_index = min(tokens.find("ON+CONFLICT", "ON+DUPLICATE+KEY", start=index), end)
         source, conflict = tokens.part(index, conflict_index), tokens.part(conflict_index, end)
         values: tuple[tuple[str, ...], ...] = ()
+        only_row = ""
         if source.word(0) == "SET":
             given = self._assignments(source.part(1, source.find("AS")))
             columns, values = tuple(each.column for each in given), (tuple(each.value for each in given),)
         elif source.word(0) in ("VALUES", "VALUE"):
-            rows = (token.inner for token in source.part(0, source.find("AS")) if token.inner is not None)
-            values = tuple(tuple(each.text for each in row.split(",")) for row in rows)
+            rows = source.part(1, source.find("AS"))
+            values = tuple(tuple(each.text for each in row.inner.split(",")) for row in rows if row.inner is not None)
+            if len(rows) == 1 and 0 < len(MARKER.findall(rows.text)) == len(MARKER.findall(tokens.text)) and not _may_read(rows):
+                only_row = rows.text
         assignments: list[Assignment] = []
         cut, tail_index = end, end
         if conflict.word(1) == "DUPLICATE":
@@ -208,6 +214,7 @@ class Analyzer:
             target=target,
             columns=columns,
             values=values,
+            row=only_row,
             query="" if values else source.text,
             on_conflict=on_conflict,
             head=tokens.part(0, cut).text,
@@ -271,7 +278,8 @@ class Analyzer:
         )
 
     def _equalities(self, condition: Tokens) -> Iterator[tuple[str, tuple[str, ...]]]:
-        for term in () if condition.has("OR", "XOR", "CASE", "SELECT") else condition.split("AND"):
+        has_alternatives = condition.has("OR", "XOR", "CASE", "SELECT") or (self._dialect == "mysql" and condition.has("||"))
+        for term in () if has_alternatives else condition.split("AND"):
             while term.word(1) == ".":
                 term = term.part(2)
             if len(term) == 1 and (group := _group_at(term, 0)):
@@ -388,10 +396,16 @@ def _group_at(tokens: Tokens, index: int) -> Tokens | None:
     return tokens[index].inner if tokens.word(index) == "(" else None
 
 
-def _calls_function(tokens: Tokens) -> bool:
-    """Returns True if the tokens call any function other than an aggregate."""
+def _may_read(tokens: Tokens) -> bool:
+    """Returns True if an expression might read a table."""
+    return _calls_function(tokens, _TABLE_FREE) or any(level.has("SELECT", "TABLE") for level in tokens.groups())
+
+
+def _calls_function(tokens: Tokens, ignored: tuple[str, ...] = ()) -> bool:
+    """Returns True if the tokens call any function other than an aggregate or one of the `ignored`. A type's modifier is not a call."""
     return any(
-        token.name and level.word(index + 1) == "(" and token.word not in _AGGREGATES and token.word not in _NO_FUNCTIONS
+        token.word not in _AGGREGATES and token.word not in _NO_FUNCTIONS and token.word not in ignored
         for level in (tokens, *tokens.groups())
         for index, token in enumerate(level)
+        if token.name and level.word(index + 1) == "(" and level.word(index - 1) != "::"
     )

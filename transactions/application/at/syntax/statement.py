@@ -116,6 +116,8 @@ class Insert(Write):
     columns: tuple[str, ...] | None
     values: tuple[tuple[str, ...], ...]
     """The expressions of each row after VALUES. It is empty if the rows come from `query`."""
+    row: str
+    """The only row after VALUES, if it holds all of the statement's parameters and cannot read a table. Otherwise, it is empty."""
     query: str
     on_conflict: OnConflict
     head: str

@@ -14,6 +14,8 @@ from tests.support.transactions.at.differential.tables import Column, ForeignKey
 
 _BIND = "\0"
 """Stands for the colon of a parameter until all other colons have been escaped."""
+FIRST_BATCH_SEED = 10_000
+"""From this seed on, every second case consists mostly of long batches. Lower seeds keep the cases with which they have found faults."""
 
 
 def generate_case(kind: str, seed: int) -> Case:
@@ -43,6 +45,8 @@ class _Writer:
             self.update_key: 1, self.update_joined: 6, self.delete: 12, self.delete_many: 2, self.delete_limited: 2,
             self.delete_joined: 4, self.with_query: 4, self.writing_query: 1, self.select: 6, self.failing: 3,
         }  # fmt: skip
+        if self.seed >= FIRST_BATCH_SEED and self.seed % 2 == 0:
+            forms |= {self.insert_batch: 50, self.update_batch: 90, self.shift_batch: 30, self.delete_batch: 50}
         while True:
             form = self.random.choices(list(forms), list(forms.values()))[0]
             if statement := self._finish(form, self.random.choice(self.tables)):
@@ -83,10 +87,10 @@ class _Writer:
         self.parameters[name] = value
         return f"CAST(CAST({_BIND}{name} AS text) AS {column.type.sql})" if column.type.is_cast else _BIND + name
 
-    def repeated(self, write: Callable[[], str]) -> str:
+    def repeated(self, write: Callable[[], str], count: int = 0) -> str:
         """Makes an executemany of a function that writes the same SQL with other values at each call."""
         self.bound_share = 1
-        for _ in range(self.random.randint(2, 3)):
+        for _ in range(count or self.random.randint(2, 3)):
             self.parameters = {}
             sql = write()
             self.many.append(self.parameters)
@@ -257,6 +261,63 @@ class _Writer:
             return f"UPDATE {table.name} SET {column.name} = {value} WHERE {self.is_row(table, self.known_row(table))}"
 
         return self.repeated(write)
+
+    def batch_rows(self, table: Table) -> list[Row]:
+        """Returns the rows of a long batch in any order. Some are repeated, and some do not exist."""
+        rows = self.random.sample(table.rows, min(len(table.rows), self.random.randint(3, 10)))
+        while len(rows) < 8:
+            extra = self.random.choice(rows) if self.chance(0.5) else table.new_row(self.random)
+            rows.insert(self.random.randint(0, len(rows)) if self.chance(0.3) else len(rows), extra)
+        self.touched += [(table, row) for row in rows]
+        return rows
+
+    def for_each_row(self, table: Table, rows: list[Row], head: Callable[[Row], str], prefix: str = "") -> str:
+        """Makes an executemany that names each row by its key, and sometimes by a version too, as an ORM does."""
+        waiting, amount, is_versioned = iter(rows), table.amount, self.chance(0.25)
+
+        def write() -> str:
+            text = f"{head(row := next(waiting))} WHERE {self.is_row(table, row, prefix)}"
+            return f"{text} AND {prefix}{amount.name} = {self.value(amount, row[amount])}" if is_versioned else text
+
+        return self.repeated(write, len(rows))
+
+    def insert_batch(self, table: Table) -> str:
+        columns, duplicate_share = self.inserted_columns(table), self.random.choice([0, 0, 0.2])
+        clause = " ON CONFLICT DO NOTHING" * (not self.is_mysql and self.chance(0.3))
+        constants = {table.amount: "3"} if self.chance(0.3) else {}
+
+        def write() -> str:
+            row = self.known_row(table) if self.chance(duplicate_share) else self.new_row(table)
+            values = ", ".join(constants.get(column) or self.value(column, row[column]) for column in columns)
+            return f"INSERT {self.into(table, columns)} VALUES ({values}){clause}"
+
+        return self.repeated(write, self.random.randint(3, 8))
+
+    def update_batch(self, table: Table) -> str:
+        columns = self.some([column for column in table.columns if column not in table.key])
+        alias = "x" * self.chance(0.2)
+
+        def value(column: Column, row: Row) -> str:
+            if column is table.amount:  # A negative result fails in the middle of the batch.
+                return f"{column.name} + {self.value(column, self.random.randint(-2, 9))}"
+            return self.value(column, row[column])
+
+        def head(_: Row) -> str:
+            row = self.new_row(table) if table.unique in columns else table.new_row(self.random)
+            return f"UPDATE {table.name}{alias and ' AS x'} SET " + ", ".join(f"{each.name} = {value(each, row)}" for each in columns)
+
+        return self.for_each_row(table, self.batch_rows(table), head, alias and "x.")
+
+    def shift_batch(self, table: Table) -> str | None:
+        """Gives each row the unique value of the previous one, which can be undone only in the opposite order."""
+        if not (column := table.unique):
+            return None
+        rows = self.batch_rows(table)
+        values = iter([row[column] for row in (self.new_row(table), *rows)])
+        return self.for_each_row(table, rows, lambda _: f"UPDATE {table.name} SET {column.name} = {self.value(column, next(values))}")
+
+    def delete_batch(self, table: Table) -> str:
+        return self.for_each_row(table, self.batch_rows(table), lambda _: f"DELETE FROM {table.name}")
 
     def first_rows(self, table: Table) -> str:
         order = f"ORDER BY {table.amount.name}{self.random.choice(['', ' DESC'])}, {listed(table.key)} LIMIT {self.random.randint(1, 3)}"
