@@ -2,7 +2,8 @@
 
 from typing import Any
 
-from quorate.sync.bridge.wrappers import Attribute, Handle, blocking
+from quorate.sync.bridge.calls import run
+from quorate.sync.bridge.wrappers import Attribute, Handle, blocking, documented_like
 from quorate.transactions.application.topics import topics as aio
 
 
@@ -18,5 +19,13 @@ class TopicMessage(Handle[aio.TopicMessage]):
     sequence = Attribute[int]("The position of the message in its topic, starting at 1.")
     attempt = Attribute[int]("The number of this delivery attempt, starting at 1.")
     published = Attribute[float]("The publication time in Unix seconds, on the cluster's clock.")
-    ack = blocking(aio.TopicMessage.ack)
     nack = blocking(aio.TopicMessage.nack)
+
+    @documented_like(aio.TopicMessage.ack)
+    def ack(self) -> None:
+        inner = self._inner
+        if inner._can_ack_now:  # There is no outcome to wait for, and the loop runs this before the thread's next call.
+            self._runtime.prepare_call()
+            self._runtime.loop.call_soon_threadsafe(inner._ack_now)
+        else:
+            run(inner.ack)

@@ -1,6 +1,7 @@
 """Counts the thread switches of the synchronous iterators, and checks that a batch changes nothing that an iterator promises."""
 
 from collections.abc import Iterator
+from contextlib import closing
 from itertools import islice
 from unittest.mock import Mock, patch
 
@@ -10,6 +11,7 @@ from quorate.primitives.events import UNREAD_MAX, Events
 from quorate.sync import Client, Compacted, Overloaded, txn
 from quorate.sync.bridge.calls import BridgedCall, run_on_loop
 from quorate.sync.bridge.wrappers import iterate
+from quorate.sync.transactions import Coordinator
 from tests.support.sync.threads import client, name
 from tests.support.waiting import wait_until
 
@@ -93,3 +95,17 @@ def test_an_iterator_without_a_buffer_is_not_read_ahead() -> None:
 
     assert "new" == next(states)
     states.close()
+
+
+def test_a_message_costs_one_switch_and_its_acknowledgement_is_written(client: Client, name: str, switches: Mock) -> None:
+    with Coordinator(client, service="shop") as coordinator:
+        for number in range(11):
+            coordinator.send(name, number, key="eva")  # Each delivery waits until the previous acknowledgement is in the log.
+        with closing(coordinator.messages(name, group="billing")) as messages:
+            switches.reset_mock()
+            for message in islice(messages, 10):
+                message.ack()
+
+            assert 10 == switches.call_count
+        with closing(coordinator.messages(name, group="billing")) as messages:
+            assert 10 == next(messages).body

@@ -16,7 +16,7 @@ from msgpack import Packer, packb, unpackb
 from quorate import tracing
 from quorate.cluster.client import Client, Subscription
 from quorate.cluster.wire.request_limits import UNENCODABLE, check_size, exceeds, unencodable
-from quorate.enclosing import admit_write, must_be_awaited
+from quorate.enclosing import admit_write, current_transaction, must_be_awaited
 from quorate.errors import BadRequest, Forbidden, Overloaded, QuorateError, Unavailable, Uncertain
 from quorate.inputs.arguments import check_integer, check_number, check_text, require
 from quorate.logs import application_logger
@@ -151,8 +151,17 @@ class TopicMessage:
                 await admit_write(
                     "ack() of a message that is newer than its transaction", "begin the transaction after receiving the message"
                 )
+        await self._consumer.topics.wait_for_room()
+        self._ack_now()
+
+    @property
+    def _can_ack_now(self) -> bool:
+        """True if `ack` would neither wait nor involve a transaction. `quorate.sync` reads this in the application's thread."""
+        return current_transaction.get() is None and self._consumer.topics.has_room
+
+    def _ack_now(self) -> None:
         self._span.end()
-        await self._settle(self.sequence)
+        self._settle(self.sequence)
 
     async def nack(self, *, delay: float | None = None, reason: str = "") -> None:
         """Reports a failure, so that the message is redelivered later to any consumer in the group.
@@ -173,12 +182,13 @@ class TopicMessage:
         reason = storable(reason, REASON_LENGTH_MAX)
         self._span.set("quorate.message.failure", reason)
         self._span.end("nack")
-        await self._settle(Failure(self.sequence, self._failure_count, delay_ms, reason))
+        await self._consumer.topics.wait_for_room()
+        self._settle(Failure(self.sequence, self._failure_count, delay_ms, reason))
 
-    async def _settle(self, what: int | Failure) -> None:
+    def _settle(self, what: int | Failure) -> None:
         if self._generation == self._consumer.generation:  # Otherwise the group was replayed, and the message will be redelivered.
-            await self._consumer.topics.settle(self._consumer, what)
-        self._consumer.forget(self)  # This comes last, because the message must stay pending if the caller is cancelled while waiting.
+            self._consumer.topics.settle(self._consumer, what)
+        self._consumer.forget(self)
 
 
 class ConsumerLoop:
@@ -219,7 +229,8 @@ class ConsumerLoop:
             "moving a message to the dead letters", topic=self.topic, group=self.group, number=sequence, reason=reason
         )
         for before in range(failure_count, max(FAILURES_MAX, failure_count + 1)):
-            await self.topics.settle(self, Failure(sequence, before, -1, storable(reason, REASON_LENGTH_MAX)))
+            await self.topics.wait_for_room()
+            self.topics.settle(self, Failure(sequence, before, -1, storable(reason, REASON_LENGTH_MAX)))
 
     def switch_generation(self, generation: int) -> None:
         """Switches to the group's current generation, which changes on every replay.
@@ -406,12 +417,16 @@ class Topics:
 
     # Acknowledgements
 
-    async def settle(self, consumer: ConsumerLoop, what: int | Failure) -> None:
-        """Queues an acknowledgement or a failure report to be written in the background. This method blocks only while the
-        queue is full.
-        """
-        while self._pending_ack_count >= PENDING_ACKS_MAX and self._ack_writer is not None:
+    @property
+    def has_room(self) -> bool:
+        return self._pending_ack_count < PENDING_ACKS_MAX
+
+    async def wait_for_room(self) -> None:
+        while not self.has_room and self._ack_writer is not None:
             await asyncio.wait([self._ack_writer])
+
+    def settle(self, consumer: ConsumerLoop, what: int | Failure) -> None:
+        """Queues an acknowledgement or a failure report to be written in the background. The caller must have seen that there is room."""
         self._pending_acks.setdefault((consumer.topic, consumer.group, consumer.generation, type(what)), []).append(what)
         self._pending_ack_count += 1
         if self._ack_writer is None:

@@ -148,7 +148,7 @@ async def test_an_acknowledgement_is_retried_until_the_cluster_has_it() -> None:
     log.failures.append(Unavailable("no leader"))
     log.answers.set()
 
-    await topics.settle(ConsumerLoop(topics, "t", "g", 1, 60), 7)
+    topics.settle(ConsumerLoop(topics, "t", "g", 1, 60), 7)
     await until(lambda: len(log.commands) == 2, "the retry in the background")
     await topics.close()
 
