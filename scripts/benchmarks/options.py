@@ -104,7 +104,7 @@ def _parser(workload: str) -> argparse.ArgumentParser:
     add("--state", "instead of the default operations, measure memory per key, restarts and snapshots")
     add("--state-keys", "number of keys for --state", _count)
     add("--sustained", "instead of the default operations, count the elections under full load for this long", _positive, "SECS")
-    add("--loads", "the loads, such as ranges,million-deletion (default: all)", partial(str.split, sep=","), "LIST")
+    add("--loads", "the names of the loads to run (default: all)", partial(str.split, sep=","), "LIST")
     add("--sections", "run only the sections whose titles contain one of these texts", partial(str.split, sep=","), "LIST")
     add("--count --keys", "number of keys, clients, transactions or messages", _count)
     add("--counts", "numbers of groups, including the default group", _counts, "LIST")

@@ -103,6 +103,15 @@ class Report:
                 table.add_row(system, spread(values, int(max(values) < 100)), spread(ratios, 2) if system != first else "")
             self._console.print(table)
 
+    def features(self, results: Results) -> None:
+        """Prints the time of each case, in milliseconds per operation."""
+        table = self._table("", "case", "peer", "quorate ms", "peer ms", "quorate / peer")
+        for op in dict.fromkeys(str(row["op"]) for row in results.rows()):
+            ours, peer = results.systems(op)
+            times = (f"{median(results.values('ms', results.rows(op=op, system=system))):.3f}" for system in (ours, peer))
+            table.add_row(op, peer, *times, spread(results.quotients("ms", op, (ours, peer)), 2))
+        self._console.print(table)
+
     def network(self, results: Results, situations: list[str]) -> None:
         """Prints the times of the network trials that succeeded, and the counts of all trials."""
         table = self._table("", "situation", "system", "seconds", "this / etcd", "failed", "elections", "leases lost")

@@ -79,11 +79,6 @@ Locks = Callable[[str], AbstractAsyncContextManager[object]]
 """A function that returns the lock with a name, on one connection."""
 
 
-class SyncedRedis(RedisServer):
-    def _command(self) -> list[str]:
-        return [*super()._command(), "--appendonly", "yes", "--appendfsync", "always"]
-
-
 class SyncedZooKeeper(ZooKeeperServer):
     def _command(self) -> list[str]:
         return [word for word in super()._command() if "forceSync" not in word and "TieredStopAtLevel" not in word]
@@ -135,7 +130,7 @@ async def started(kind: str) -> AsyncIterator[Site]:
         elif kind == "sqlite":
             yield Site(kind, f"sqlite:///{stack.enter_context(TemporaryDirectory(prefix='quorate-'))}/locks.db")
         elif kind in ("redis", "zookeeper"):
-            server = start(SyncedRedis if kind == "redis" else SyncedZooKeeper)
+            server = start(RedisServer if kind == "redis" else SyncedZooKeeper)
             yield Site(kind, server.url(), server.port, [server._pid()], partial(count_commands, server))
         else:
             server = start(MariaDB if kind == "mariadb" else CountingPostgreSQL)

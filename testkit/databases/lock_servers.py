@@ -44,7 +44,8 @@ class RedisServer(PlainServer):
         return shutil.which(name)
 
     def _command(self) -> list[str]:
-        return ["redis-server", "--port", str(self.port), "--bind", "127.0.0.1", "--save", "", "--pidfile", str(self._pid_file())]
+        syncing = ["--appendonly", "yes", "--appendfsync", "always"] if self.is_synced else []
+        return ["redis-server", "--port", str(self.port), "--bind", "127.0.0.1", "--save", "", "--pidfile", str(self._pid_file()), *syncing]
 
 
 class ZooKeeperServer(PlainServer):

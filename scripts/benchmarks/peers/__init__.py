@@ -42,6 +42,7 @@ LOCAL_LIBRARIES = (  # The libraries for scripts/bench local. Quorate itself nee
     "uvloop>=0.19",
     "xxhash>=3.4.1",
 )
+FEATURE_LIBRARIES = ("aetcd==1.0.0", "dbos==3.9.0", "dramatiq==2.2.1", "limits==5.8.0")
 ZOOKEEPER_JAR = Path("/usr/share/java/zookeeper.jar")
 JAVA_CLIENT_JARS = f"{ZOOKEEPER_JAR}:/usr/share/java/slf4j-nop.jar"
 REDIS_NOTE = (

@@ -6,6 +6,15 @@ DBOS_WORKLOADS = ("dbos", "empty-dbos")
 OPS = ("write", "separate-write", "read", "leader-read", "watch", "failover")
 SITUATIONS = ("thin-followers", "lossy-regions", "unreachable-leader", "idle-watch", "blackout", "forgotten-connections", "mtu-black-hole")
 FURTHER_SITUATIONS = ("thin-client", "thin-snapshot", "load-balancer", "forwarded-port")
+FEATURE_GROUPS = {
+    **dict.fromkeys(("transfer", "threads", "at", "outbox"), ("transactions", "postgresql")),
+    "mariadb": ("transactions", "mariadb"),
+    "django": ("django_project", "postgresql"),
+    "saga": ("durable", "postgresql"),
+    **dict.fromkeys(("queue", "limit"), ("primitives", "redis")),
+    **dict.fromkeys(("keys", "cli"), ("primitives", "etcd")),
+}
+"""The module in benchmarks/features that has each group of cases, and the server that the group needs besides the cluster."""
 
 _ROUNDS = {"json": None, "quick": False, "rounds": 5}
 _LOOPS = _ROUNDS | {"secs": 10.0, "in_flight": [1, 16, 64, 256], "ops": OPS, "trials": None}
@@ -27,6 +36,7 @@ WORKLOADS: dict[str, tuple[str, dict[str, object]]] = {
     "unfinished": ("a failover with 50,000 unfinished transactions", {"count": 50_000}),
     "sagas": ("50,000 waiting runs of a durable saga", {"count": 50_000, "secs": 20.0}),
     "transactions": ("XA, AT mode and sagas on PostgreSQL", _LOOPS | {"workloads": TRANSACTIONS}),
+    "features": ("queues, sagas, transactions, limits and commands against Python libraries", _ROUNDS | {"loads": []}),
     "messages": ("transactional messages", _ROUNDS | {"rounds": 3, "secs": 1.0, "in_flight": [64]}),
     "outbox": ("the outbox on PostgreSQL", {"json": None, "count": 30_000}),
     "threads": ("the synchronous API, the asyncio client and kazoo", _ROUNDS | {"rounds": 9, "secs": 1.0}),

@@ -69,6 +69,31 @@ def test_the_go_client_measures_the_etcd_port_and_etcd_in_one_run(tmp_path: Path
     assert "Linearizable reads: Quorate's etcd port / etcd" in done.stdout
 
 
+@pytest.mark.timeout(900)  # The first run on a machine installs the other libraries.
+def test_each_group_of_features_is_measured_beside_its_peer(tmp_path: Path) -> None:
+    require("etcd")
+    cases = [
+        "transfer/saga-1",
+        "threads/xa-1",
+        "at/update",
+        "mariadb/update",
+        "outbox/relay-",
+        "django",
+        "saga/signal",
+        "queue/put",
+        "limit/new",
+        "keys",
+        "cli/help",
+    ]
+    done = bench("features", "--loads", ",".join(cases), "--rounds", "1", "--json", tmp_path / "rows.json", timeout_s=840)
+    assert done.returncode == 0, done.stderr
+    rows = [json.loads(line) for line in (tmp_path / "rows.json").read_text().splitlines()[1:]]
+
+    for case in cases:
+        assert {True, False} == {row["system"] == "quorate" for row in rows if row["op"].startswith(case) and row["ms"] > 0}
+    assert "quorate / peer" in done.stdout
+
+
 def test_every_default_transaction_workload_runs(tmp_path: Path) -> None:
     file = tmp_path / "rows.json"
     done = bench("--transactions", "--quick", "--in-flight", "2", "--secs", "1", "--rounds", "1", "--trials", "1", "--json", file)
