@@ -8,6 +8,7 @@ Each claim gets a revision of its own, because that revision is the job's fencin
 planned before the first is written, so a refused command changes nothing.
 """
 
+from collections.abc import Iterable
 from heapq import merge
 from itertools import islice
 
@@ -92,9 +93,11 @@ class _Exchange:
         if self._version(keys.put) - self._version(keys.done) > index.count(keys.free, keys.ids):
             return None
         free, due = index.slice(*prefix(keys.free)), index.slice(keys.future, keys.due_at(self._demand.now_ms + 1))
-        size, names = 0, set()
+        size = 0
+        names: set[bytes] = set()
         # A retry goes behind the jobs that were waiting when it failed, so failing jobs cannot starve the others.
-        for entry in islice(merge(free, due, key=self._created) if len(due) else iter(free), count):
+        entries: Iterable[bytes] = merge(free, due, key=self._created) if len(due) else free
+        for entry in islice(entries, count):
             job = entry[-NAME_BYTES:]
             record = self._store.records.get(keys.jobs + job)
             is_claimed = job in names or (entry < keys.future and keys.claim_keys(job)[0] in self._store.records)

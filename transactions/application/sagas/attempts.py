@@ -102,7 +102,8 @@ class Attempt(ABC):
                 step = self._on_failed(error, failure)
             else:
                 journal.queue(journal.event(EventKind.RETURNED, str(self._joined_count or ""), step.value))
-        if step.state == StepState.DONE and not step.attempt_count:  # The log can reject the result of a repeat.
+        # The log can reject the result of a repeat. A step that may not be repeated would fail if its function crashed the worker.
+        if step.state == StepState.DONE and not step.attempt_count and self._retries.attempts > 1:
             journal.write_soon()
         else:
             await journal.write()

@@ -10,7 +10,7 @@ from quorate.transactions.application.sagas.journal import RESULT_DELAY_S
 from quorate.transactions.model.sagas.records import StepKind, StepState
 from quorate.transactions.node.coordinator.machine import CoordinatorMachine
 from quorate.transactions.node.coordinator.sagas import transitions
-from tests.deterministic.transactions.sagas.service import in_turn, reached, shop, with_worker
+from tests.deterministic.transactions.sagas.service import in_turn, reached, shop, with_steps, with_worker
 from tests.support.transactions.simulated_shop import simulated
 from tests.support.waiting import until
 
@@ -55,6 +55,15 @@ async def test_a_result_does_not_wait_for_a_slow_function(shop):
 
     assert [StepState.DONE] == [step.state for step in (await shop.log.get("shop/order/7")).steps]
     await run.result()
+
+
+@with_steps(attempts=1)
+async def test_the_result_of_a_step_that_cannot_be_repeated_is_logged_before_the_function_sees_it(shop):
+    async def function(saga):
+        await shop.book()
+        return [step.state for step in (await shop.log.get("shop/order/7")).steps]
+
+    assert [StepState.DONE] == await (await shop.start(function)).result()
 
 
 @pytest.mark.parametrize("late_s", [-0.001, 0, 0.0001, 0.0003, 0.001, 0.003])

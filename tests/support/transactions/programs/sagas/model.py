@@ -110,7 +110,7 @@ def _unlogged_tails(program: Program, history: History) -> Iterator[list[Event]]
         elif event.what is What.CALLED:
             tails.pop(process, None)
             fresh[process] = event
-        elif event.what is What.SAW and process in fresh and fresh[process].value == event.value and operation.kind not in DATABASE:
+        elif event.what is What.SAW and process in fresh and fresh[process].value == event.value and _may_be_lost(operation, event):
             tails[process] = [fresh.pop(process), event]
         elif event.what is What.SAW and not (operation.kind is Kind.SLEEP and operation.seconds <= SHORT_SLEEP_S):
             tails.pop(process, None)
@@ -119,6 +119,11 @@ def _unlogged_tails(program: Program, history: History) -> Iterator[list[Event]]
     for call, *tail in filter(None, (*ended, *tails.values())):
         if call.process in history.losses(call.time_s, inf):
             yield tail
+
+
+def _may_be_lost(operation: Operation, seen: Event) -> bool:
+    """Returns True for the result of a first call, unless it is stored in a database or the call cannot be repeated."""
+    return seen.value == f"call {operation.id}.0" and operation.kind not in (*DATABASE, Kind.ONCE)
 
 
 def _earliest_s(from_s: float, duration_s: float) -> float:

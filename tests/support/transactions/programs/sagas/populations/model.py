@@ -34,6 +34,7 @@ LOST_COUNT_MAX = 10
 """The documented number of workers that a run can kill before it is stuck."""
 IDLE_S = 4.0
 """The time within which a free slot gets a ready run. It includes a repeated offer and a poll."""
+STARTS = What.BEGAN, What.CALLED
 RUN_BYTES, ENTRY_BYTES = 1_200, 500
 """Upper estimates of what a run, and each of its steps and signals, takes without its large values."""
 
@@ -105,6 +106,15 @@ class RunModel:
             if fault.process == stay.worker and fault.from_s <= stay.until_s and stay.from_s <= fault.until_s + SLACK_S
         ]
         """The faults of the workers that held the run."""
+        for lost in [each for index, each in enumerate(events) if each.what is What.SAW and self._is_lost(each, events[index + 1 :])]:
+            self._events[lost.id, What.SAW].remove(lost)
+
+    def _is_lost(self, seen: Event, later: list[Event]) -> bool:
+        """Returns True if a lost worker has taken the result of a first call with it, before that result could have an effect."""
+        if seen.value != f"call {seen.id}.0" or len(self._seen(seen.id)) == 1:
+            return False
+        is_continued = next((each.what is What.CALLED for each in later if each.process == seen.process and each.what in STARTS), False)
+        return not is_continued and any(each.process == seen.process for each in self.interruptions)
 
     def is_ordinary(self, time_s: float) -> bool:
         """Returns True if any worker with the run's version may take it, because it has neither lost a worker nor been stuck."""
@@ -120,7 +130,8 @@ class RunModel:
 
     def findings(self) -> Findings:
         yield from self._check_slot()
-        if len(self._events[self.run.flaw_index + 1, What.KILLED]) > LOST_COUNT_MAX:
+        progress_s = max((each.time_s for each in self._returns(self.run.flaw_index)[:2]), default=0)  # The first result can be lost.
+        if sum(each.time_s >= progress_s for each in self._events[self.run.flaw_index + 1, What.KILLED]) > LOST_COUNT_MAX:
             yield Rule.POISON, "it kills too many workers"
         called = [position for (position, what), events in self._events.items() if what is What.CALLED and events]
         if self.run.flaw in MISTAKES and max(called, default=0) > self.run.flaw_index:
