@@ -26,7 +26,6 @@ from quorate.sql_engines import first_line
 from quorate.sync.bridge.calls import call_in_thread
 from quorate.sync.django_internals import take_commit_hooks
 from quorate.sync.transactions.actions import Action
-from quorate.sync.transactions.functions import PlainFunction
 from quorate.transactions.application.actions.actions import TccAction
 from quorate.transactions.application.actions.functions import name_of
 from quorate.transactions.application.actions.writes import WritePermission
@@ -101,7 +100,6 @@ class _OrmAction[**P, T](Action[P, T]):
         declared: TccAction[..., T] = TccAction(name, function, coordinator._current, database)
         declared._takes_session = False
         declared._is_logged_as_step = True
-        declared.empty_handler = PlainFunction(lambda: None, role=f"the confirm phase of {name}", around=_run_phase)
         coordinator._participants.add_action(declared)
         return declared
 

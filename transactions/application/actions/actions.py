@@ -424,9 +424,6 @@ class SagaStep[**P, T](CompensableAction[P, T]):
 class TccAction[**P, T](CompensableAction[P, T]):
     """A TCC action. Its try, confirm and cancel phases each run in a separate local transaction."""
 
-    empty_handler: Function[object] | None = None
-    """The function that stands in for a missing confirm handler, if the resource writes the phase's barrier row only around a function."""
-
     def __init__(
         self, name: str, function: Callable[..., Awaitable[T]], current: Callable[[], ActionHost], resource: LocalResource
     ) -> None:
@@ -498,13 +495,13 @@ class TccAction[**P, T](CompensableAction[P, T]):
     ) -> BranchState:
         if handler is None and not commit:
             raise BadRequest(f"cannot cancel {self.name}, because this process has not declared its cancel handler")
-        handler = handler or self.empty_handler
+        if handler is None:  # There is nothing to run only once, and the try phase's own row stops a repeated try.
+            return BranchState.COMMITTED
 
         async def work(session: object, **stored: object) -> None:
-            if handler is not None:
-                if handler.runs_in_thread:  # See `Function.call`. Each of the handler's statements still has a timeout.
-                    limit.reschedule(None)
-                await phase.checked(handler(session, *args, **kwargs | stored))
+            if handler.runs_in_thread:  # See `Function.call`. Each of the handler's statements still has a timeout.
+                limit.reschedule(None)
+            await phase.checked(handler(session, *args, **kwargs | stored))
 
         async with Phase(branch) as phase, asyncio.timeout(HANDLER_TIMEOUT_S) as limit:
             if is_unreported:

@@ -47,7 +47,6 @@ class Transactions(ActionCase):
         assert (Outcome.COMMITTED, ["try a", "debit b", "confirm a"]) == (tx.outcome, entries())
         assert [
             ("shop.debit.1", 1, "try"),
-            ("shop.debit.1", 2, "confirm"),
             ("shop.reserve.1", 1, "try"),
             ("shop.reserve.1", 2, "confirm"),
         ] == barrier_rows()
