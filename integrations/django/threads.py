@@ -1,17 +1,32 @@
 """Manages Django's database connections in the worker threads that run handlers and publishers.
 
 Django opens a connection for each thread, and closes it only around requests. Each call in a worker thread is therefore treated like a
-request: a connection that is broken or older than CONN_MAX_AGE is closed before and after the call.
+request: a connection that is broken or too old is closed before and after the call.
+
+Invariant: a connection that is kept despite CONN_MAX_AGE=0 passes a health check before a call uses it, so it is as reliable as a new one.
+
+Relies on internals of Django: a connection's `close_at` and `health_check_enabled`, which it derives from its settings. After a change:
+`AttributeError`, or a connection for each call. Tested by tests/full/django/test_connections.py.
 """
 
+import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager
-from weakref import WeakSet
+from functools import partial
+from weakref import WeakKeyDictionary, WeakSet
 
 from django.db import close_old_connections, connections, reset_queries
 from django.db.backends.base.base import BaseDatabaseWrapper
 from quorate.forks import after_fork
+from quorate.sync.bridge.runtime import ExitStage, current_runtime
 
+CONNECTION_AGE_S_MAX = 10.0
+"""How long a worker thread reuses a connection under the default CONN_MAX_AGE=0. Connecting takes longer than a typical call, but is
+negligible at this interval, and a switchover is still followed soon.
+"""
+
+_extended_until: WeakKeyDictionary[BaseDatabaseWrapper, float] = WeakKeyDictionary()
+"""The `close_at` that `_extend_life` has set. Django replaces it whenever it connects."""
 _idle: WeakSet[BaseDatabaseWrapper] = WeakSet()
 """The persistent connections of the worker threads that are not running a call."""
 
@@ -25,8 +40,25 @@ def managing_connections() -> Iterator[None]:
     try:
         yield
     finally:
+        for connection in connections.all(initialized_only=True):
+            _extend_life(connection)
         close_old_connections()
-        _idle.update(each for each in connections.all(initialized_only=True) if each.connection is not None)
+        if kept := [each for each in connections.all(initialized_only=True) if each.connection is not None]:
+            _idle.update(kept)
+            current_runtime().close_at_exit(ExitStage.CONNECTIONS, __name__, partial(asyncio.to_thread, close_idle_connections))
+
+
+def _extend_life(connection: BaseDatabaseWrapper) -> None:
+    """Keeps a new connection to a database server, unless it is borrowed from a pool. Another package's backend might be one."""
+    settings = connection.settings_dict
+    if settings["CONN_MAX_AGE"] != 0 or connection.close_at is None or connection.close_at == _extended_until.get(connection):
+        return
+    if connection.vendor != "sqlite" and settings["ENGINE"].startswith("django.") and not settings["OPTIONS"].get("pool"):
+        connection.close_at = _extended_until[connection] = connection.close_at + CONNECTION_AGE_S_MAX
+        connection.health_check_enabled = True
+        driver = connection.connection
+        if type(driver).__module__.startswith("pymysql."):  # It would reconnect unnoticed, without Django's isolation level.
+            driver.ping = partial(driver.ping, reconnect=False)
 
 
 def close_idle_connections() -> None:

@@ -96,3 +96,68 @@ def test_a_worker_thread_closes_its_persistent_connection_when_it_ends(project: 
         wait_until(lambda: opened.closed, "the connection is closed")
     """
     project.python(program)
+
+
+IN_WORKER = """
+from django.db import connections
+from quorate.django import threads
+from quorate.sync.bridge import calls, runtime
+
+def query():
+    with transaction.atomic():
+        Entry.objects.count()
+        return connection.connection
+
+def in_worker():
+    wait_until(lambda: runtime.current_runtime().threads._idle or not started, "the worker is idle")
+    started.append(calls.run(lambda: calls.call_in_thread(query, in_worker=True)))
+    return started[-1]
+
+started = []
+calls.run_on_loop(lambda: None)
+"""
+
+
+@only("postgresql", "mariadb")
+def test_a_worker_thread_keeps_its_connection_by_default_until_it_is_lost_or_old(project: Project) -> None:
+    project.manage("migrate")
+    program = """
+first = in_worker()
+assert first is in_worker() is in_worker()
+
+with connection.cursor() as cursor:
+    is_mysql = connection.vendor == "mysql"
+    cursor.execute(f"KILL {first.thread_id()}" if is_mysql else f"SELECT pg_terminate_backend({first.info.backend_pid}, 60000)")
+assert first is not in_worker()
+
+threads.close_idle_connections()
+threads.CONNECTION_AGE_S_MAX = 0
+assert in_worker() is not in_worker()
+"""
+    project.python(IN_WORKER + "threads.CONNECTION_AGE_S_MAX = 600" + program)
+
+
+@only("postgresql")
+def test_the_kept_connections_of_worker_threads_are_closed_at_exit(project: Project) -> None:
+    project.manage("migrate")
+    program = "kept = in_worker(); close = kept.close; kept.close = lambda: (close(), os.write(1, b'closed')); os.write(1, b'open, ')"
+
+    assert "open, closed" in project.python(IN_WORKER + program)
+
+
+@only("postgresql")
+def test_a_worker_thread_returns_a_pooled_connection_after_each_call(project: Project) -> None:
+    project.manage("migrate")
+    program = """
+from unittest.mock import Mock
+
+def borrow():
+    query()
+    connection.settings_dict["OPTIONS"]["pool"] = True  # Django's pool is in another package, and `close` returns a connection to it.
+    connections["default"].close = close
+
+close = Mock()
+calls.run(lambda: calls.call_in_thread(borrow, in_worker=True))
+close.assert_called_once()
+"""
+    project.python(IN_WORKER + program)

@@ -158,7 +158,7 @@ class WithWorker(TransactionTestCase):
             Entry.objects.create(text=topic)
             used.append((threading.current_thread(), transaction.get_connection()))
 
-        with with_outbox(PUBLISHER=publish), mock.patch.dict(connection.settings_dict, CONN_MAX_AGE=0):
+        with with_outbox(PUBLISHER=publish), mock.patch.dict(connection.settings_dict, CONN_MAX_AGE=1e-9):
             self.publish("orders")
 
         assert [(False, None)] * 2 == [(thread is threading.current_thread(), each.connection) for thread, each in used]

@@ -13,6 +13,7 @@ from shop.models import Entry, entries
 
 from orders.actions import order, remote, seating
 from quorate.django import coordinator, outbox, run_worker
+from quorate.django.threads import close_idle_connections
 from quorate.sync import BadRequest
 from quorate.sync.transactions import Outcome, UnknownRun
 from quorate.testing import ClusterMixin
@@ -43,6 +44,7 @@ class Runs(ClusterMixin, TransactionTestCase):
         order.start("a")
         self.quorate_cluster.advance(29 * 60)
         assert ["try a"] == entries()
+        close_idle_connections()  # No thread waits with the run, so its connection is idle.
         assert used[0].connection is None or connection.vendor == "sqlite"  # Django never closes an in-memory database.
         self.quorate_cluster.advance(60)
         assert ["try a", "cancel a"] == entries()
