@@ -293,11 +293,11 @@ class Channel:
             for variable, value in from_task:
                 variable.set(value)
 
-    # On the loop
-
     @property
     def is_cancelled(self) -> bool:
-        return self._task is not None and self._task.cancelling() > self._cancelling_before
+        return (task := self._task) is not None and task.cancelling() > self._cancelling_before
+
+    # On the loop
 
     def receive(self, call: BridgedCall[Any], name: str) -> None:
         self._inbox.append(call)

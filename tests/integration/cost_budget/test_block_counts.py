@@ -8,14 +8,18 @@ import pytest
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, create_async_engine
 
+from quorate.sync import transactions as sync
+from quorate.sync.bridge import calls
+from quorate.sync.transactions import direct
 from quorate.transactions import Coordinator
 from quorate.transactions.application.core import recovery
 from quorate.transactions.model.commands import Finish
 from quorate.transactions.model.log import CoordinatorLog
 from tests.support.databases import Server, postgresql
 from tests.support.relay import Relay, relay
+from tests.support.sync.bank import Store, add, coordinator, store
 
-__all__ = ["postgresql"]
+__all__ = ["coordinator", "postgresql", "store"]
 
 STATEMENT = text("SELECT 1")
 
@@ -86,3 +90,17 @@ async def test_an_xa_transaction_needs_two_log_writes_and_three_round_trips_of_i
                 await session.execute(STATEMENT)
 
     assert (["Begin", "Decide"], 8) == await cost(coordinator, between, block)
+
+
+@pytest.mark.parametrize("store", ["postgresql-xa"], indirect=True)
+def test_a_thread_runs_its_statements_without_a_thread_switch(coordinator: sync.Coordinator, store: Store, monkeypatch) -> None:
+    monkeypatch.setattr(direct, "DIRECT_WAIT_S", 600)  # No response is slow, however busy the machine is.
+    bank = coordinator.database("bank", store.url, mode="xa")
+    coordinator.start()
+    counting = patch.object(calls.BridgedCall, "wait", autospec=True, side_effect=calls.BridgedCall.wait)
+    with counting as wait, coordinator.begin(), bank.session() as session:
+        for _ in range(10):
+            add(session, 1)
+
+    assert 4 == wait.call_count  # Each of the two blocks is entered and left.
+    assert 110 == store.balances()[0]

@@ -77,10 +77,10 @@ class OpenTransaction:
         self, dialect: Dialect, connection: AsyncConnection, make_session: MakeSession, branch: BranchId | None, timeout: float
     ) -> None:
         assert connection.sync_connection is not None, "the connection has not been started"
-        self._driver = connection.dialect.driver, connection.sync_connection.connection.driver_connection
+        self.driver = connection.dialect.driver, connection.sync_connection.connection.driver_connection
         self.stage = SessionStage.OPEN
         self.connection = connection
-        self.send = dialect.sender(*self._driver)
+        self.send = dialect.sender(*self.driver)
         self.details: Mapping[str, str | int] = {}
         """The data that another process needs to finish the branch."""
         self.recorder: object | None = None
@@ -101,7 +101,7 @@ class OpenTransaction:
         self._has_reported_rollback = False
         """True if the session has rolled back by itself, which runs its listeners."""
         self.writes = SessionWrites(self.session.sync_session)
-        self._user = ConnectionUser()
+        self.user = ConnectionUser()
         self.leftover = ""
         """A description of the changes that the rollback did not undo, or an empty string if there are none."""
 
@@ -151,7 +151,8 @@ class OpenTransaction:
             return
         was_open, self.stage = self.stage is SessionStage.OPEN, SessionStage.ENDED
         try:
-            await self._user.wait(self._until)
+            await self.user.recall()
+            await self.user.wait(self._until)
             async with asyncio.timeout(RESPONSE_TIMEOUT_S):
                 if was_open:
                     await self._roll_back(self.send)
@@ -167,7 +168,7 @@ class OpenTransaction:
     async def _roll_back(self, send: Send) -> None:
         # A failed COMMIT or PREPARE also ends the transaction, as does an error that `on_error` has seen. Neither commits anything.
         is_end_explained = self._is_flushed or self._end_reason not in ("", ENDED_UNSEEN)
-        if not is_end_explained and (self._end_reason or self._dialect.has_left_transaction(*self._driver)):
+        if not is_end_explained and (self._end_reason or self._dialect.has_left_transaction(*self.driver)):
             self.leftover = ENDED_UNSEEN
         kept = await self._dialect.rollback(send, self._branch)
         if kept and not (kept == ENDED_UNSEEN and is_end_explained):
@@ -198,6 +199,7 @@ class OpenTransaction:
         """
         if self.stage is SessionStage.OPEN:
             self.stage = SessionStage.REVOKED
+            await self.user.recall()
             await discard(self.connection)
 
     async def time_out(self) -> None:
@@ -216,7 +218,7 @@ class OpenTransaction:
             self.stage is SessionStage.OPEN
             and self._has_begun
             and not self._end_reason
-            and self._dialect.has_left_transaction(*self._driver)
+            and self._dialect.has_left_transaction(*self.driver)
         ):
             self._end_reason = ENDED_UNSEEN
         if self._end_reason:
@@ -228,7 +230,7 @@ class OpenTransaction:
 
     async def flush_objects(self) -> None:
         """Sends the changes of the session's ORM objects. An ended transaction is left for `flush` to report."""
-        await self._user.wait(self._until)
+        await self.user.wait(self._until)
         own = self.session.sync_session
         if self.stage is SessionStage.OPEN and not self._end_reason and (own.new or (own.identity_map and (own.dirty or own.deleted))):
             if listeners_of(own, "before_commit"):
@@ -241,8 +243,9 @@ class OpenTransaction:
 
         Raises Refused if the transaction can no longer commit.
         """
-        await self._user.wait(self._until)
-        self._user.reserve()
+        await self.user.recall()
+        await self.user.wait(self._until)
+        self.user.reserve()
         self.check()
         if self.session.in_transaction() and (closes or _may_have_work(self.session)):
             await self.session.run_sync(_flush, closes)
@@ -290,7 +293,7 @@ class OpenTransaction:
 
     def on_statement(self, connection: Connection, sql: str, statement: object) -> None:
         self.check()
-        self._user.on_statement()
+        self.user.on_statement()
         # In AT mode, the recorder refuses these statements itself.
         if self.recorder is None and not is_ordinary(sql):
             ending = self._dialect.ending(connection, sql, is_branch=self._branch is not None)
@@ -314,7 +317,7 @@ class OpenTransaction:
             return
         try:
             self._now(connection, self._dialect.refresh_status)
-            has_ended = self._dialect.has_left_transaction(*self._driver)
+            has_ended = self._dialect.has_left_transaction(*self.driver)
         except Exception:
             has_ended = True
         if has_ended:
@@ -422,7 +425,7 @@ def _on_error(context: ExceptionContext) -> None:
     connection = context.connection
     if connection is None or context.is_disconnect or context.sqlalchemy_exception is None:
         return
-    # A thread cannot use the driver. It handles only the errors of a stream, whose cursor has already called `on_error` on the loop.
+    # `on_error` needs the loop. For an error that a thread handles, quorate.sync calls it there.
     if running_loop() is not None and (transaction := transaction_of(connection)) is not None:
         transaction.on_error(connection, context.sqlalchemy_exception)
 
