@@ -2,7 +2,7 @@
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 from sqlalchemy import text
@@ -10,7 +10,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, create_async_engin
 
 from quorate.sync import transactions as sync
 from quorate.sync.bridge import calls
-from quorate.sync.transactions import direct
+from quorate.sync.transactions import direct, sessions
 from quorate.transactions import Coordinator
 from quorate.transactions.application.core import recovery
 from quorate.transactions.model.commands import Finish
@@ -98,9 +98,11 @@ def test_a_thread_runs_its_statements_without_a_thread_switch(coordinator: sync.
     bank = coordinator.database("bank", store.url, mode="xa")
     coordinator.start()
     counting = patch.object(calls.BridgedCall, "wait", autospec=True, side_effect=calls.BridgedCall.wait)
+    monkeypatch.setattr(sessions, "call_in_thread", flush := Mock(side_effect=calls.call_in_thread))
     with counting as wait, coordinator.begin(), bank.session() as session:
         for _ in range(10):
             add(session, 1)
 
     assert 4 == wait.call_count  # Each of the two blocks is entered and left.
+    assert 0 == flush.call_count  # The session has no objects.
     assert 110 == store.balances()[0]

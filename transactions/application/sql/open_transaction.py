@@ -247,9 +247,12 @@ class OpenTransaction:
         await self.user.wait(self._until)
         self.user.reserve()
         self.check()
-        if self.session.in_transaction() and (closes or _may_have_work(self.session)):
-            await self.session.run_sync(_flush, closes)
-            self.check()
+        if self.session.in_transaction():
+            if _may_have_work(self.session.sync_session):
+                await self.session.run_sync(_flush, closes)
+                self.check()
+            elif closes:  # This needs neither the driver nor the application's thread.
+                self.session.sync_session.close()
         self._is_flushed = True
         if self.events is not None:
             self.events.on_flushed()
@@ -327,12 +330,13 @@ class OpenTransaction:
             )
 
 
-def _may_have_work(session: AsyncSession) -> bool:
+def _may_have_work(session: Session) -> bool:
     """Returns False if the session has no objects, savepoints, listeners or overridden methods that `_flush` would involve."""
-    own = session.sync_session
-    if type(session) is not AsyncSession or type(own) is not Session:
+    if session.identity_map or session.new or session.in_nested_transaction():
         return True
-    return bool(own.identity_map or own.new or own.in_nested_transaction() or listeners_of(own, "before_commit"))
+    if any(getattr(getattr(session, name), "__func__", None) is not getattr(Session, name) for name in ("flush", "close")):
+        return True
+    return any(listeners_of(session, name) for name in ("before_commit", "after_transaction_end"))
 
 
 def _flush(session: Session, closes: bool) -> None:

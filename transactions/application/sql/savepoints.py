@@ -58,7 +58,7 @@ def follow_sessions() -> None:
         listen_to_all_sessions("before_commit", hold_back_commit_listeners)
         listen_to_all_sessions("after_commit", _on_commit)
         listen_to_all_sessions("after_rollback", _on_rollback)
-        event.listen(Session, "after_transaction_end", _on_end)
+        listen_to_all_sessions("after_transaction_end", _on_end)
 
 
 def _on_begin(session: Session, transaction: SessionTransaction) -> None:

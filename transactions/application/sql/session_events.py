@@ -19,10 +19,10 @@ from quorate.transactions.application.sql.sqlalchemy_internals import session_li
 
 Listener = Callable[[Session], object]
 
-_own_listeners: set[Listener] = set()
+_own_listeners: set[Callable[..., object]] = set()
 
 
-def listen_to_all_sessions(name: str, listener: Listener) -> None:
+def listen_to_all_sessions(name: str, listener: Callable[..., object]) -> None:
     """Installs one of Quorate's own listeners, which only SQLAlchemy calls."""
     _own_listeners.add(listener)
     event.listen(Session, name, listener)
