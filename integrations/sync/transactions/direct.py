@@ -54,6 +54,10 @@ class DirectCursor(BufferedCursor):
     def __iter__(self) -> Iterator[tuple[Any, ...]]:
         return iter(self.fetchone, None)
 
+    def close(self) -> None:
+        super().close()
+        self.rowcount = -1  # As psycopg does. SQLAlchemy can read it later.
+
     def execute(self, sql: str, parameters: object = None) -> None:
         user = self._transaction.user
         if self._bridge.is_direct(self._transaction):
