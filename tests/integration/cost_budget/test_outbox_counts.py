@@ -36,6 +36,7 @@ async def test_messages_that_are_claimed_together_are_deleted_together(
 
     monkeypatch.setattr(OutboxStore, "settle", counted)
     monkeypatch.setattr(relay, "SETTLE_DELAY_S", NEVER_S)
+    monkeypatch.setattr(relay, "CHAIN_DELAY_S", NEVER_S)
     receiver = Receiver(take_turns)
     async with relaying(shop, receiver) as outbox:
         await send(outbox, shop, *range(20), key=key)
@@ -56,6 +57,7 @@ async def test_a_slow_message_does_not_hold_back_another_key(
             await released.wait()
 
     monkeypatch.setattr(relay, "POLL_INTERVAL_S", NEVER_S)
+    monkeypatch.setattr(relay, "CHAIN_DELAY_S", NEVER_S)
     if not is_same_batch:
         monkeypatch.setattr(relay, "SETTLE_DELAY_S", NEVER_S)
     async with relaying(shop, None) as outbox:
@@ -71,3 +73,20 @@ async def test_a_slow_message_does_not_hold_back_another_key(
         await until_empty(shop)
 
     assert 0 == await backlog(shop)
+
+
+@pytest.mark.full
+async def test_a_published_message_is_deleted_while_a_later_one_of_its_key_hangs(shop: Connections) -> None:
+    released = asyncio.Event()
+
+    async def hold_the_slow(body: object) -> None:
+        if body == "slow":
+            await released.wait()
+
+    async def has_two_left() -> bool:
+        return 2 == await backlog(shop)
+
+    async with relaying(shop, Receiver(hold_the_slow)) as outbox:
+        await send(outbox, shop, 1, 2, "slow", 3, key="a")
+        await until(has_two_left)
+        released.set()

@@ -115,7 +115,8 @@ class Destination:
         await self._free_threads.acquire()  # A call that waited in the executor's queue instead could start after its lease had expired.
         if len(self._calls) >= LATE_CALL_COUNT_MAX:
             self._calls = {id: call for id, call in self._calls.items() if not call.done()}
-        call = self._calls[message.id] = asyncio.create_task(self._publish.call((message.topic, message), {}, timeout_s=timeout_s))
+        work = self._publish.call((message.topic, message), {}, timeout_s=timeout_s)
+        call = self._calls[message.id] = asyncio.create_task(work, eager_start=True)
         call.add_done_callback(self._on_call_ended)
         return call
 

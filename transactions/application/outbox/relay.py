@@ -3,7 +3,7 @@
 An attempt starts only in the first half of a message's lease, so that it ends before the lease expires. Messages with the same topic and
 key are published one at a time. If one of them fails, the messages queued behind it are returned to the table.
 
-The messages that were claimed together are deleted together, once the last of them has been tried or after `SETTLE_DELAY_S`.
+The messages that were claimed together are deleted together, once the last of them has been tried or after a short delay.
 
 An outage is tracked for each topic, because it may be confined to that topic, as a missing permission or a full queue is. The relay probes
 a failing topic with only a few messages at a time, with backoff, and publishes the other topics as usual. The probes alternate between the
@@ -47,9 +47,11 @@ POLL_INTERVAL_S = 1.0
 STOP_TIMEOUT_S = 5.0
 """How long the relay waits at shutdown for the messages that are being published."""
 SETTLE_DELAY_S = 0.02
-"""The longest time for which a published message waits for the rest of its batch before it is deleted.
+"""How long a published message waits for the rest of its batch. A slow message delays the other keys of its batch by at most this much."""
+CHAIN_DELAY_S = 0.25
+"""How long a published message waits for the later messages of its batch that have the same key. Those hold the key anyway.
 
-A crash repeats the messages of this period, and a slow message delays the other keys of its batch by at most this much.
+A crash of the relay repeats the messages of this period.
 """
 BACKOFF_S_MIN = 0.1
 CLOCK_CHECK_INTERVAL_S = 5.0
@@ -118,9 +120,8 @@ class Relay:
         self._published: list[ClaimedMessage] = []
         self._returned: list[ReturnedMessage] = []
         self._has_results = asyncio.Event()
+        self._has_ended_chain = asyncio.Event()
         self._is_settle_due = asyncio.Event()
-        self._has_free_key = False
-        """True if a pending result is the last one of its key, so that settling lets later messages with that key be claimed."""
         self._has_settled = asyncio.Event()
         self.command_count = 0
         """The number of starts and signals that this relay has delivered."""
@@ -252,7 +253,7 @@ class Relay:
                     break
         finally:
             self._return(*passed, *(ReturnedMessage(each, is_tried=False) for each in waiting))
-            self._has_free_key |= chain[0].message.key is not None
+            self._has_ended_chain.set()
 
     def _lookahead_count(self, failure: _Failure) -> int:
         """Returns how many of the messages queued behind a failed message should be tried. Trying them reveals whether the failure is
@@ -372,46 +373,49 @@ class Relay:
                     "outbox message became a dead letter", database=self._name, reason=each.error, message=each.claimed.message.id
                 )
         self._returned.extend(returned)
-        self._has_results.set()
         if returned:  # The backoff begins when the result is recorded.
-            self._is_settle_due.set()
+            self._settle_at_once()
 
     # Settle
+
+    def _settle_at_once(self) -> None:
+        for event in self._has_results, self._has_ended_chain, self._is_settle_due:
+            event.set()
 
     async def _settle_all(self) -> None:
         failures = 0
         while True:
             await self._has_results.wait()
+            await wait_until_set(self._has_ended_chain, CHAIN_DELAY_S)
             await wait_until_set(self._is_settle_due, SETTLE_DELAY_S)
+            has_ended_chain = self._has_ended_chain.is_set()
+            self._has_ended_chain.clear()
             self._has_results.clear()
             self._is_settle_due.clear()
-            if await self._settle():
+            if await self._settle(has_ended_chain=has_ended_chain):
                 failures = 0
             else:
                 failures += 1
-                self._has_results.set()
-                self._is_settle_due.set()
+                self._settle_at_once()
                 await asyncio.sleep(self._settings.backoff_s(failures, self._rng))
 
-    async def _settle(self) -> bool:
+    async def _settle(self, *, has_ended_chain: bool = True) -> bool:
         """Records all pending results, and returns whether that succeeded."""
         published, returned = self._published, self._returned
         self._published, self._returned = [], []
         if not published and not returned:
             return True
-        has_free_key, self._has_free_key = self._has_free_key, False
         try:
             await self._store.settle(published, returned)
         except BaseException as error:
             self._published[:0], self._returned[:0] = published, returned
-            self._has_free_key |= has_free_key
             if not isinstance(error, QuorateError):
                 raise
             self._warn("cannot mark outbox messages as published; they may be published again", error)
             return False
         self._in_flight -= len(published) + len(returned)
         self._has_settled.set()
-        if has_free_key or returned:
+        if returned or (has_ended_chain and any(each.message.key is not None for each in published)):
             self.wake()  # Later messages with the same keys can now be published.
         for each in returned:
             if 0 < each.backoff_s < POLL_INTERVAL_S:
