@@ -197,13 +197,16 @@ def _converted(text: str, style: str) -> tuple[str, tuple[int, ...]]:
 
 def _placeholders(text: str, style: str) -> tuple[str, tuple[int, ...]]:
     """Returns the text with the driver's placeholders instead of markers, and the index of the value for each of its parameters."""
-    indexes = tuple(map(int, MARKER.findall(text)))
+    pieces = MARKER.split(text.replace("%", "%%") if style not in ("numeric_dollar", "qmark") else text)
+    indexes = tuple(map(int, pieces[1::2]))
     if style == "numeric_dollar":
-        numbers = {index: number for number, index in enumerate(dict.fromkeys(indexes), 1)}
-        return MARKER.sub(lambda found: f"${numbers[int(found[1])]}", text), tuple(numbers)
-    if style == "qmark":
-        return MARKER.sub("?", text), indexes
-    return MARKER.sub("%s" if style == "format" else r"%(p\1)s", text.replace("%", "%%")), indexes
+        numbered = {index: f"${number}" for number, index in enumerate(dict.fromkeys(indexes), 1)}
+        pieces[1::2] = map(numbered.__getitem__, indexes)
+        return "".join(pieces), tuple(numbered)
+    if style in ("qmark", "format"):
+        return ("?" if style == "qmark" else "%s").join(pieces[::2]), indexes
+    pieces[1::2] = [f"%(p{index})s" for index in indexes]
+    return "".join(pieces), indexes
 
 
 _cached_placeholders = lru_cache(CACHED_COUNT_MAX)(_placeholders)

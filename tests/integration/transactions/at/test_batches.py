@@ -18,7 +18,7 @@ from tests.support.waiting import PATIENCE_S
 IDS = range(1, 13)
 NODE = "CREATE TABLE node (id INT PRIMARY KEY, n INT CHECK (n >= 0), code INT UNIQUE)"
 NODES = f"INSERT INTO node (id, n, code) VALUES {', '.join(f'({id}, 0, {id})' for id in IDS)}"
-ROWS = "SELECT * FROM node ORDER BY id"
+ROWS = "SELECT * FROM node ORDER BY 1, 2"
 ADD = "UPDATE node SET n = n + :n WHERE id = :id"
 SKIP_THREE = (
     "CREATE FUNCTION skip() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN IF OLD.id = 3 AND NEW.n = {} THEN {} RETURN NULL; END IF; "
@@ -120,6 +120,16 @@ async def test_a_session_cannot_commit_after_the_driver_has_given_up_in_the_midd
                     await batch(ADD, n=lambda id: object() if id == 9 else 1)(session)
 
     assert [(id, 0, id) for id in IDS] == await shop.rows(ROWS)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("copy_count", [0, 1])
+async def test_a_batch_deletes_the_rows_of_an_association_table_without_a_key(shop: Shop, copy_count: int) -> None:
+    rows = ", ".join(f"({id}, {n})" for id in [*IDS, *[4] * copy_count] for n in (1, 2))
+    await shop.execute("CREATE TABLE node (id INT, n INT)", f"INSERT INTO node VALUES {rows}")
+    async with shop.tx:
+        work = batch("DELETE FROM node WHERE id = :id AND n = :n", [1, 2, 2, 99, *IDS[2:]])
+        assert (12 + copy_count, sorted((id, 2) for id in [*IDS, *[4] * copy_count])) == await undone(shop, work)
 
 
 @pytest.mark.full

@@ -17,7 +17,7 @@ from quorate.transactions.application.at.capturing.modifications import Selected
 from quorate.transactions.application.at.capturing.new_rows import CONSTANT, given_columns
 from quorate.transactions.application.at.rows import UNLIMITED, Row, any_of, batch_size, labelled
 from quorate.transactions.application.at.sql import MARKER, Values, repeated
-from quorate.transactions.application.at.syntax.statement import Insert, Modification, OnConflict
+from quorate.transactions.application.at.syntax.statement import Insert, Kind, Modification, OnConflict
 
 
 class Part(NamedTuple):
@@ -62,7 +62,7 @@ def parts(capture: CaptureContext, statement: Modification, batch: Sequence[Valu
     A statement that matches no row, or the row of an earlier statement, is left to the capture of single statements.
     """
     target = targets_of(capture, statement)[0]
-    if len(batch) < capture.images.batch_rows_min or not (key := _named_key(statement, target)):
+    if len(batch) < capture.images.batch_rows_min or (key := _named_key(statement, target)) is None:
         yield Part(batch)
         return
     for chunk in batched(batch, batch_size(len(MARKER.findall(statement.where)) * 2), strict=False):
@@ -76,14 +76,19 @@ def parts(capture: CaptureContext, statement: Modification, batch: Sequence[Valu
             yield Part(chunk[indexes[0] : indexes[-1] + 1], locked)
 
 
-def _named_key(statement: Modification, target: Target) -> list[str]:
-    """Returns the value of each key column if the statement writes at most the row with that key and keeps the key, or else nothing."""
+def _named_key(statement: Modification, target: Target) -> list[str] | None:
+    """Returns the expression for each column of the table's key, or None if the statement could write a row that has not been locked.
+
+    Without a key, a DELETE can meet a row that was inserted after the locking read. The row count reveals that unless rows can be skipped.
+    """
     table = target.table
     given = {table.find(name): values for name, values in statement.equalities if all(map(CONSTANT.fullmatch, values))}
-    if statement.with_clause or statement.tail or not statement.is_repeatable:
-        return []
+    if statement.with_clause or statement.tail or not statement.is_repeatable or not given:
+        return None
+    if not table.key and (Kind.DELETE in table.triggered or table.is_partitioned or table.has_row_security):
+        return None
     if any(len(given.get(name, ())) != 1 or name in (target.assigned or ()) or table.columns[name].is_computed for name in table.key):
-        return []
+        return None
     return [given[name][0] for name in table.key]
 
 

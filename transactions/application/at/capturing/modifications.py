@@ -205,7 +205,7 @@ def _find(capture: CaptureContext, statement: Modification, target: Target) -> S
 def modify_locked_rows(
     capture: CaptureContext, statement: Modification, found: list[SelectedRows], batch: Sequence[Values] = ()
 ) -> CaptureResult:
-    """Runs the statement on rows that have been read and locked. With a `batch`, it runs once for each row, which it names by key."""
+    """Runs the statement on rows that have been read and locked. With a `batch`, it runs once for each row."""
     images, rows = capture.images, capture.rows
     parents = [AffectedRows(each.target.table, each.rows, _changed_columns(each)) for each in found]
     reached = dependents(capture.catalog, rows, parents)
