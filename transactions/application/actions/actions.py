@@ -466,7 +466,7 @@ class TccAction[**P, T](CompensableAction[P, T]):
             return await self.resource.try_once(branch, lambda session: phase.checked(self.function(session, *args, **kwargs)), encode)
 
     async def finish(self, id: BranchId, branch: Branch, *, commit: bool) -> BranchState:
-        """Also confirms a call of a joined service whose request broke off. If its try phase has not run, it is barred from running.
+        """Finishes a branch. If a joined service never reported its call, a commit first checks the try phase, and bars a late one.
 
         :meta private:
         """

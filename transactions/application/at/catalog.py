@@ -103,7 +103,7 @@ class Table:
     is_partitioned: bool = False
     has_row_security: bool = False
     checks_whole_insert: bool = False
-    """True if a trigger, a policy or a foreign key to the table itself can tell one INSERT of several rows from one INSERT for each."""
+    """True if a trigger, policy, function or foreign key to the table can tell one INSERT of several rows from one INSERT for each."""
     settings: tuple[str, ...] = ()
     """The names of the custom settings that row-level security policies and triggers might read."""
     counter: Hashable = None

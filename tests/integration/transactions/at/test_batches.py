@@ -199,6 +199,27 @@ async def test_a_batch_is_refused_if_a_trigger_makes_its_undo_inexact(shop: Shop
 
 
 @pytest.mark.full
+@ON_POSTGRESQL
+@pytest.mark.parametrize("volatility", ["STABLE", "VOLATILE"])
+@pytest.mark.parametrize(
+    "use",
+    [
+        "ALTER TABLE node ALTER n SET DEFAULT so_far()",
+        "ALTER TABLE node ALTER n SET DEFAULT 0, ADD CHECK (so_far() = id - 1)",
+        "CREATE TRIGGER number BEFORE INSERT ON node FOR EACH ROW EXECUTE FUNCTION number()",
+    ],
+    ids=["default", "check", "trigger"],
+)
+async def test_a_function_of_the_table_sees_the_earlier_rows_of_a_batch(shop: Shop, use: str, volatility: str) -> None:
+    so_far = f"CREATE FUNCTION so_far() RETURNS int LANGUAGE sql {volatility} AS 'SELECT count(*)::int FROM node'"
+    number = f"CREATE FUNCTION number() RETURNS trigger LANGUAGE plpgsql {volatility} AS 'BEGIN NEW.n = so_far(); RETURN NEW; END'"
+    await shop.execute(NODE, so_far, number, use)
+    async with shop.tx:
+        _, rows = await undone(shop, batch("INSERT INTO node (id) VALUES (:id)"))
+    assert [(id, 0 if "CHECK" in use else id - 1, None) for id in IDS] == rows
+
+
+@pytest.mark.full
 async def test_a_batch_can_have_more_values_than_one_statement(shop: Shop) -> None:
     names = [f"c{index}" for index in range(140)]
     values = dict.fromkeys(names, int)

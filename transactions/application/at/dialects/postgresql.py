@@ -47,7 +47,8 @@ SELECT concat_ws(':', c.oid, c.xmin, c.relnamespace::regnamespace, current_user,
     {", ".join(f"current_setting('{name}')" for name in SETTINGS)}
 FROM pg_class AS c
 """
-# The lowest three bits of tgtype stand for ROW, BEFORE and INSERT.
+# The lowest three bits of tgtype stand for ROW, BEFORE and INSERT. A function that is not volatile cannot see the earlier rows of its
+# statement, and pg_depend lists only the functions that are not built in.
 TABLE = """
 SELECT c.oid::bigint, n.nspname::text, c.relname::text, root.oid::bigint, root_schema.nspname::text, root.relname::text,
     c.relkind IN ('r', 'p') AND c.relpersistence <> 't' AND NOT EXISTS (SELECT FROM pg_rewrite WHERE ev_class = c.oid),
@@ -56,7 +57,11 @@ SELECT c.oid::bigint, n.nspname::text, c.relname::text, root.oid::bigint, root_s
     row_security_active(c.oid),
     EXISTS (SELECT FROM pg_constraint WHERE conrelid = c.oid AND confrelid IN (c.oid, root.oid)) OR EXISTS (SELECT FROM pg_trigger
      WHERE NOT tgisinternal AND tgtype::int & 7 IN (4, 5, 6)
-        AND (tgrelid = c.oid OR tgrelid IN (SELECT relid FROM pg_partition_tree(c.oid)))),
+        AND (tgrelid = c.oid OR tgrelid IN (SELECT relid FROM pg_partition_tree(c.oid))))
+    OR EXISTS (SELECT FROM (SELECT tableoid, oid, adrelid FROM pg_attrdef UNION ALL SELECT tableoid, oid, conrelid FROM pg_constraint
+            UNION ALL SELECT tableoid, oid, tgrelid FROM pg_trigger) AS part (classid, objid, relid)
+        JOIN pg_depend USING (classid, objid) JOIN pg_proc AS f ON refclassid = f.tableoid AND refobjid = f.oid AND provolatile <> 'v'
+        WHERE relid = c.oid OR relid IN (SELECT relid FROM pg_partition_tree(c.oid))),
     (SELECT coalesce(bit_or(tgtype::int), 0) FROM pg_trigger
      WHERE NOT tgisinternal AND (tgrelid = c.oid OR tgrelid IN (SELECT relid FROM pg_partition_tree(c.oid))))
 FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace
