@@ -5,10 +5,11 @@ from contextlib import AbstractAsyncContextManager, nullcontext
 
 import pytest
 
-from quorate import Semaphore
+from quorate import BadRequest, Semaphore
 from quorate.clock import BootClock, LoopTiming
 from quorate.cluster.client.transaction import absent
 from quorate.cluster.kv_api.commands import Comparison, Operation
+from quorate.cluster.kv_api.queues import Exchanged
 from quorate.cluster.kv_api.results import TxnResult
 from quorate.primitives.backends.interface import Backend
 from quorate.primitives.backends.keys.backend import KeyBackend
@@ -33,6 +34,10 @@ class YieldingStore(MemoryStore):
         await asyncio.sleep(0)
         return await super().transaction(comparisons, then, otherwise)
 
+    async def exchange_jobs(self, command: Operation) -> Exchanged:
+        await asyncio.sleep(0)
+        return await super().exchange_jobs(command)
+
 
 class UncheckedStore(YieldingStore):
     """A store that gives a job to any worker, even if another holds it."""
@@ -42,6 +47,9 @@ class UncheckedStore(YieldingStore):
     ) -> TxnResult:
         kept = [each for each in comparisons if each != absent(each[1])]
         return await super().transaction(kept, then, otherwise)
+
+    async def exchange_jobs(self, command: Operation) -> Exchanged:
+        raise BadRequest("workers must claim their jobs with transactions")
 
 
 async def verdict_of(kind: type[PrimitivesWorkload], store: MemoryStore) -> Verdict:
