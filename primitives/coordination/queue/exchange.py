@@ -14,7 +14,7 @@ from enum import Enum, auto
 
 from quorate.clock import sleep
 from quorate.cluster.kv_api.queues import EXCHANGED_MAX, Demand, Exchanged, exchange_jobs
-from quorate.errors import BadRequest, Forbidden, LeaseNotFound, QuorateError, Unavailable, recreated
+from quorate.errors import BadRequest, Forbidden, LeaseNotFound, QuorateError, Unavailable, Uncertain, recreated
 from quorate.primitives.backends.keys.backend import KeyBackend
 from quorate.primitives.backends.keys.handle import KeyHandle
 from quorate.primitives.backends.keys.sessions import RETRY_MS, LeaseSession
@@ -218,6 +218,8 @@ class Exchange:
                         batch.end_takes(error)
                     await sleep(self._store.timing, RETRY_MS)
                 demand = demand._replace(is_repeat=True)
+        if demand.is_repeat:
+            batch.end_takes(Uncertain(f"queue {self._layout.name}: the lease expired before the cluster confirmed a job; try again"))
         return None
 
     async def _write(self, batch: _Batch, demand: Demand) -> Exchanged:

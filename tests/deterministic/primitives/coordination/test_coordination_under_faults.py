@@ -58,6 +58,11 @@ def test_each_job_is_completed_once_under_many_faults(seed: int) -> None:
     assert run_queue(seed, faults=20).done_count > 50
 
 
+@pytest.mark.full
+def test_a_lease_that_expires_during_an_uncertain_claim_is_reported() -> None:
+    assert Validity.VALID is run_queue(1068, faults=12).verdict
+
+
 def test_each_job_is_done_once_or_becomes_a_dead_letter() -> None:
     world = run_retries(1, faults=8)
 

@@ -165,6 +165,20 @@ async def test_the_jobs_of_a_lost_reply_are_released_after_an_outage_has_ended_t
     assert [b"1", b"2"] == [value for value, _ in await take_all(queue)]
 
 
+async def test_a_call_does_not_pass_over_a_job_that_it_may_have_claimed_on_a_lost_lease() -> None:
+    memory = await filled(3)
+    queue = Queue("q", on=KeyBackend(store := Distant(memory)))
+    await work(queue, 1)
+    store.faults = ["lost reply"]
+    getting = asyncio.create_task(queue.get())
+    await asyncio.sleep(0.75 * ROUND_TRIP_S)
+    memory.expire_leases()
+
+    with pytest.raises(Uncertain, match="the lease expired"):
+        await getting
+    assert [(b"1", 2), (b"2", 1)] == await take_all(queue)
+
+
 @pytest.mark.parametrize("round_trips", [0, 0.25, 0.75, 1])
 async def test_a_cancelled_call_costs_its_job_no_attempt_and_disturbs_no_other_call(round_trips) -> None:
     queue = Queue("q", on=KeyBackend(Distant(await filled(4))), max_attempts=1)
