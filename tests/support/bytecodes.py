@@ -136,12 +136,12 @@ def count_loads(cluster: SimulatedCluster) -> dict[str, dict[str, float]]:
         "lock": cost(lock, repeat_count=20),
         "lock, 64 in flight": cost(lock, repeat_count=3, task_count=64),
     }
-    cluster.run(process.spawn(repeat(lambda task: queue.put(b"v" * 100), 32, 6)))
-    costs |= {"job": cost(job, repeat_count=10), "job, 16 workers": cost(job, repeat_count=4, task_count=16)}
     cluster.run(process.spawn(coordinator.__aenter__()))  # Only now, so that its background work is no part of the other loads.
     costs["saga"] = cost(saga, repeat_count=15)
     cluster.run(process.spawn(serve_sagas()))
-    return costs | {"durable saga of 5 steps": cost(durable_saga, repeat_count=3)}
+    costs["durable saga of 5 steps"] = cost(durable_saga, repeat_count=3)
+    cluster.run(process.spawn(repeat(lambda task: queue.put(b"v" * 100), 32, 6)))
+    return costs | {"job": cost(job, repeat_count=10), "job, 16 workers": cost(job, repeat_count=4, task_count=16)}
 
 
 def main() -> None:
