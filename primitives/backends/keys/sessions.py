@@ -27,6 +27,8 @@ RETRY_MS = 200
 """The backoff before a failed write is retried. Retries continue for as long as the lease is alive."""
 BATCH_COUNT_MAX = 64
 """The maximum number of transactions in one batch. A node applies the batch without yielding, in less than a millisecond."""
+SETTLE_S = 0.3
+"""How long a closing client waits for a claim of jobs, and again for their release. The whole close is limited to a second."""
 CROWDED_COUNT = LEASE_KEYS_MAX // 4
 """The number of dependents (holders, waiters and jobs) at which a session stops accepting jobs from work queues.
 
@@ -66,6 +68,8 @@ class LeaseSession:
         self.dependents: dict[Dependent, None] = {}
         self.is_closed = False
         """True if this process has given up the lease while it was still valid."""
+        self.settling: set[asyncio.Future[None]] = set()
+        """The writes that a closing client waits for. Jobs that are still claimed when the lease ends count as failed."""
         self.turns = TurnSubscription(store, lease.id)
         self._store = store
         self._loop = asyncio.get_running_loop()  # The loop is cached, because get_running_loop makes a system call.
@@ -86,6 +90,10 @@ class LeaseSession:
     @property
     def _has_keys(self) -> bool:
         return self._is_alive and bool(self.dependents or self._late_writes)
+
+    def settle_before_close(self, work: asyncio.Future[None]) -> None:
+        self.settling.add(work)
+        work.add_done_callback(self.settling.discard)
 
     def retire(self) -> None:
         if self._is_alive:
@@ -239,6 +247,14 @@ class LeaseSessionPool(SessionPool[LeaseSession]):
         if session._watching.done():  # The caller is about to become a dependent, and has missed the report.
             session._loop.call_soon(session._report_loss)
 
+    def _settling(self) -> list[asyncio.Future[None]]:
+        here = asyncio.get_running_loop()
+        own = [work for session in self._opened for work in session.settling if work.get_loop() is here]
+        return own + (self._overflow._settling() if self._overflow else [])
+
     async def close(self) -> None:
         """Revokes the leases, so that their keys are deleted immediately instead of when the leases expire."""
+        for _ in ("claims", "releases"):
+            if settling := self._settling():
+                await asyncio.wait(settling, timeout=SETTLE_S)
         await asyncio.gather(*(session.revoke() for session in self.drain()))

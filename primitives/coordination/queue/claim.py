@@ -76,11 +76,16 @@ class Claim:
 
     def release(self, *, is_failure: bool) -> asyncio.Task[None]:
         """Puts the job back at its original position in the queue. The write runs in the background."""
+        return self.end_later([*self._layout.freeing(self.job), *([] if is_failure else [self.uncounting])])
 
-        async def release() -> None:
-            await self.end([*self._layout.freeing(self.job), *([] if is_failure else [self.uncounting])])
+    def end_later(self, writes: list[Operation]) -> asyncio.Task[None]:
+        """Runs `end` in the background."""
 
-        return self._store.background.start(release())
+        async def end() -> None:
+            await self.end(writes)
+
+        self._session.settle_before_close(task := self._store.background.start(end()))
+        return task
 
 
 class ClaimedJob(NamedTuple):

@@ -172,20 +172,24 @@ class Exchange:
         self._senders.discard(asyncio.current_task())
 
     async def _send(self, batch: _Batch) -> None:
-        if not batch.takes:
+        session = await self._backend.sessions.get_with_room(self._ttl) if batch.takes else None
+        batch.takes = [take for take in batch.takes if not take.result.done()]
+        if session is None or not batch.takes:
             if batch.finishes:
                 await self._write(batch, Demand(now_ms=now_ms(self._store.timing)))
             return
-        session = await self._backend.sessions.get_with_room(self._ttl)
         turn, value = batch.takes[0].turn, new_claim_value(self._store, session)
         demand = Demand(
             len(batch.takes), session.lease.id, value, now_ms(self._store.timing), self.seen_revision, turn=turn.entry.key if turn else b""
         )
         session.dependents[batch] = None
+        session.settle_before_close(answered := self._loop.create_future())
         try:
             result = await self._write_until_certain(batch, demand, session)
         finally:
             session.dependents.pop(batch, None)
+            if not self._loop.is_closed():
+                answered.set_result(None)
         if result is None:
             batch.end_takes(Miss.UNDECIDED)
             return

@@ -105,13 +105,10 @@ class Worker:
     async def finish(self, claim: Claim) -> bool:
         """Completes a job. Returns False if the claim was lost. If the caller is cancelled, the job is completed in the background."""
         try:
-            return await self._exchange.get().finish(claim) or await self._remove(claim)
+            return await self._exchange.get().finish(claim) or await claim.end(self._layout.removal(claim.job))
         except asyncio.CancelledError:
-            self._store.background.spawn(self._remove(claim))
+            claim.end_later(self._layout.removal(claim.job))
             raise
-
-    async def _remove(self, claim: Claim) -> bool:
-        return await claim.end(self._layout.removal(claim.job))
 
     @property
     def _network(self) -> object:

@@ -12,6 +12,7 @@ from quorate.cluster.kv_api.queues import EXCHANGED_MAX
 from quorate.cluster.kv_api.results import KeyLocked
 from quorate.primitives.backends.keys.backend import KeyBackend
 from quorate.primitives.coordination.queue import JOB_BYTES_MAX
+from quorate.tasks import cancel_all
 from tests.support.clocks import spin
 from tests.support.primitives.jobs import fail, take_all
 
@@ -206,6 +207,23 @@ async def test_a_job_whose_block_has_ended_is_completed_although_its_task_is_can
     await asyncio.sleep(1)
 
     assert 0 == await queue.size()
+
+
+@pytest.mark.parametrize("round_trips", [0, 0.25, 0.75, 1, 1.25, 1.75])
+@pytest.mark.parametrize("phase", ["get", "end of the block"])
+async def test_a_shutdown_that_cancels_the_workers_and_closes_the_client_fails_no_job(phase, round_trips) -> None:
+    memory = await filled(20)
+    queue = Queue("q", on=(backend := KeyBackend(Distant(memory))))
+    await work(queue, 1)
+    workers = [asyncio.create_task(work(queue, 4)) for _ in range(4)]
+    await asyncio.sleep((round_trips + (phase != "get")) * ROUND_TRIP_S)
+    await cancel_all(*workers)
+    await backend.sessions.close()
+    await asyncio.sleep(1)
+
+    successor = Queue("q", on=memory, max_attempts=1)
+    await take_all(successor)
+    assert [] == await successor.dead_letters()
 
 
 async def test_a_batch_that_meets_a_prepared_transaction_changes_nothing() -> None:
