@@ -3,7 +3,8 @@
 Django opens a connection for each thread, and closes it only around requests. Each call in a worker thread is therefore treated like a
 request: a connection that is broken or too old is closed before and after the call.
 
-Invariant: a connection that is kept despite CONN_MAX_AGE=0 passes a health check before a call uses it, so it is as reliable as a new one.
+Invariant: a connection that is kept despite CONN_MAX_AGE=0 is reset after each call and passes a health check before the next, so no call
+can tell it from a new one.
 
 Relies on internals of Django: a connection's `close_at` and `health_check_enabled`, which it derives from its settings. After a change:
 `AttributeError`, or a connection for each call. Tested by tests/full/django/test_connections.py.
@@ -17,6 +18,7 @@ from weakref import WeakKeyDictionary, WeakSet
 
 from django.db import close_old_connections, connections, reset_queries
 from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.backends.signals import connection_created
 from quorate.forks import after_fork
 from quorate.sync.bridge.runtime import ExitStage, current_runtime
 
@@ -26,7 +28,7 @@ negligible at this interval, and a switchover is still followed soon.
 """
 
 _extended_until: WeakKeyDictionary[BaseDatabaseWrapper, float] = WeakKeyDictionary()
-"""The `close_at` that `_extend_life` has set. Django replaces it whenever it connects."""
+"""The `close_at` that `_reset_for_reuse` has set. Django replaces it whenever it connects."""
 _idle: WeakSet[BaseDatabaseWrapper] = WeakSet()
 """The persistent connections of the worker threads that are not running a call."""
 
@@ -41,24 +43,33 @@ def managing_connections() -> Iterator[None]:
         yield
     finally:
         for connection in connections.all(initialized_only=True):
-            _extend_life(connection)
+            _reset_for_reuse(connection)
         close_old_connections()
         if kept := [each for each in connections.all(initialized_only=True) if each.connection is not None]:
             _idle.update(kept)
             current_runtime().close_at_exit(ExitStage.CONNECTIONS, __name__, partial(asyncio.to_thread, close_idle_connections))
 
 
-def _extend_life(connection: BaseDatabaseWrapper) -> None:
-    """Keeps a new connection to a database server, unless it is borrowed from a pool. Another package's backend might be one."""
+def _reset_for_reuse(connection: BaseDatabaseWrapper) -> None:
+    """Makes a PostgreSQL connection like a new one, and keeps it. Connecting to the other databases is cheap, and they have no such reset.
+
+    A connection from a pool is left alone. So is one of another package's backend, which might have a pool or state of its own.
+    """
     settings = connection.settings_dict
-    if settings["CONN_MAX_AGE"] != 0 or connection.close_at is None or connection.close_at == _extended_until.get(connection):
+    is_default = settings["CONN_MAX_AGE"] == 0 and settings["ENGINE"].startswith("django.") and not settings["OPTIONS"].get("pool")
+    if not is_default or connection.vendor != "postgresql" or connection.connection is None or connection.close_at is None:
         return
-    if connection.vendor != "sqlite" and settings["ENGINE"].startswith("django.") and not settings["OPTIONS"].get("pool"):
+    try:
+        with connection.connection.cursor() as cursor:
+            cursor.execute("DISCARD ALL")  # This fails if the call has left a transaction open.
+        connection.init_connection_state()
+        connection_created.send(sender=type(connection), connection=connection)
+    except Exception:
+        connection.close()
+        return
+    if connection.close_at != _extended_until.get(connection):
         connection.close_at = _extended_until[connection] = connection.close_at + CONNECTION_AGE_S_MAX
         connection.health_check_enabled = True
-        driver = connection.connection
-        if type(driver).__module__.startswith("pymysql."):  # It would reconnect unnoticed, without Django's isolation level.
-            driver.ping = partial(driver.ping, reconnect=False)
 
 
 def close_idle_connections() -> None:

@@ -118,7 +118,7 @@ calls.run_on_loop(lambda: None)
 """
 
 
-@only("postgresql", "mariadb")
+@only("postgresql")
 def test_a_worker_thread_keeps_its_connection_by_default_until_it_is_lost_or_old(project: Project) -> None:
     project.manage("migrate")
     program = """
@@ -126,8 +126,7 @@ first = in_worker()
 assert first is in_worker() is in_worker()
 
 with connection.cursor() as cursor:
-    is_mysql = connection.vendor == "mysql"
-    cursor.execute(f"KILL {first.thread_id()}" if is_mysql else f"SELECT pg_terminate_backend({first.info.backend_pid}, 60000)")
+    cursor.execute(f"SELECT pg_terminate_backend({first.info.backend_pid}, 60000)")
 assert first is not in_worker()
 
 threads.close_idle_connections()
@@ -135,6 +134,35 @@ threads.CONNECTION_AGE_S_MAX = 0
 assert in_worker() is not in_worker()
 """
     project.python(IN_WORKER + "threads.CONNECTION_AGE_S_MAX = 600" + program)
+
+
+@only("postgresql", "mariadb")
+def test_a_call_in_a_worker_thread_inherits_no_transaction_and_no_setting_from_an_earlier_one(project: Project) -> None:
+    project.manage("migrate")
+    program = """
+from django.db.backends.signals import connection_created
+
+def execute(sql):
+    with connection.cursor() as cursor:
+        cursor.execute(sql)
+        return cursor.description and cursor.fetchone()[0]
+
+def run(function):
+    global query
+    query = function
+    return in_worker()
+
+is_mysql = connection.vendor == "mysql"
+write, read = ("SET @mood = '{}'", "SELECT @mood") if is_mysql else ("SET shop.mood = '{}'", "SHOW shop.mood")
+connection_created.connect(set_up := lambda **_: execute(write.format("new")))
+run(lambda: execute(write.format("left over")))
+assert "new" == run(lambda: execute(read))
+
+run(lambda: execute("BEGIN"))
+run(lambda: Entry.objects.create(text="kept"))
+assert ["kept"] == [entry.text for entry in Entry.objects.all()]
+"""
+    project.python(IN_WORKER + program)
 
 
 @only("postgresql")
