@@ -11,6 +11,8 @@ from typing import Any
 import typer
 from typer.core import TyperGroup
 
+from quorate.cli import output
+
 SUMMARIES = {
     "Local cluster": {
         "up": "Start a cluster on this machine and show its live status.",
@@ -103,10 +105,10 @@ def print_help(root: TyperGroup, context: typer.Context) -> None:
     root.format_usage(context, formatter)
     root.format_help_text(context, formatter)
     for title, rows in panels.items():
-        with formatter.section(typer.style(title, bold=True)):
+        with formatter.section(title):
             formatter.write_dl(list(rows.items()))
     root.format_epilog(context, formatter)
-    typer.echo(formatter.getvalue().rstrip())
+    output.line(formatter.getvalue().rstrip())
 
 
 def _panel_of(declared: Any) -> str:

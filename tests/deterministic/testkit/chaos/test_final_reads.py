@@ -28,6 +28,10 @@ def jobs_left_after_draining(round_trip_s):
             await asyncio.sleep(self.delay_s)
             return await super().transaction(*arguments, **options)
 
+        async def exchange_jobs(self, command):
+            await asyncio.sleep(self.delay_s)
+            return await super().exchange_jobs(command)
+
     class InMemory(QueuesWorkload):
         def _connect(self, address):
             return nullcontext(backend)
