@@ -82,6 +82,19 @@ def test_greenlets_wait_cooperatively_and_time_out_cleanly(backend: str, tmp_pat
     assert (0, expected, "") == (done.returncode, done.stdout.splitlines(), done.stderr)
 
 
+def test_a_directory_is_closed_at_once_instead_of_in_the_hub(tmp_path: Path) -> None:
+    """gevent's table of deferred descriptors is shared by all threads, and refuses a number that another thread has just closed."""
+    program = """
+import os, gevent
+from quorate.cluster.storage.system_calls import sync_directory
+gevent.sleep(0)
+before = len(os.listdir("/proc/self/fd"))
+sync_directory(".")
+print(len(os.listdir("/proc/self/fd")) - before)
+"""
+    assert "0\n" == run(PATCH + program, tmp_path).stdout
+
+
 def test_a_fork_does_not_switch_greenlets_while_it_waits_for_the_loop(tmp_path: Path) -> None:
     """Other greenlets would keep the loop paused, and a timeout that they raise in a fork hook would be lost."""
     program = """
