@@ -334,8 +334,11 @@ class RealFiles(Files):
         system_calls.sync_directory(directory)
 
     def sync_method(self, directory: str) -> str:
-        with system_calls.open_directory(directory) as fd:
+        fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        try:
             file_system = _file_system(fd)
+        finally:
+            system_calls.close_directory(fd)
         call = "RWF_DSYNC" if _supports_dsync(file_system) else system_calls.sync_data_call()
         return f"{call} on {file_system or 'an unknown file system'}"
 

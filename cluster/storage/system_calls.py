@@ -8,8 +8,7 @@ Windows runs no node, but `quorate backup` writes its file there with `sync_file
 
 import os
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from errno import EINVAL, ENOSYS, ENOTSUP, ENOTTY, EOPNOTSUPP
 
 if sys.platform == "darwin":
@@ -50,19 +49,16 @@ def sync_data_call() -> str:
 def sync_directory(directory: str) -> None:
     """Makes all earlier creations, renames and removals in a directory durable. Windows has no call for this purpose."""
     if sys.platform != "win32":
-        with open_directory(directory) as fd:
+        fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        try:
             sync_file(fd)
+        finally:
+            close_directory(fd)
 
 
-@contextmanager
-def open_directory(directory: str) -> Iterator[int]:
-    assert sys.platform != "win32", "Windows cannot open a directory"
-    fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        yield fd
-    finally:
-        # For a directory, gevent's `os.close` is deferred, and fails if another thread has just closed a descriptor with this number.
-        os.closerange(fd, fd + 1)
+def close_directory(fd: int) -> None:
+    """Avoids `os.close`. gevent defers it for a directory, and refuses it if another thread has just closed the same number."""
+    os.closerange(fd, fd + 1)
 
 
 def drop_cached(fd: int, offset: int, size: int) -> None:
