@@ -98,8 +98,8 @@ async def topics() -> list[str]:
     await log.write(Publish(SECOND, [log.row("t", 3, "", "o")]))
     consuming = ConsumerLoop(log, "t", "g", 1, 60)
     for earlier_count in range(FAILURES_MAX):
-        await log.settle(consuming, Failure(1, earlier_count, -1, "no"))
-    await log.settle(consuming, 2)
+        log.settle(consuming, Failure(1, earlier_count, -1, "no"))
+    log.settle(consuming, 2)
     await log._flush()
     client.snapshot()
     await log.status()
